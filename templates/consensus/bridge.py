@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 import signal
 import sys
 import threading
@@ -250,8 +251,17 @@ def log(text: str) -> None:
     print(f"kbpg bridge: {text}", file=sys.stderr, flush=True)
 
 
+def exit_with_thread(death: threading.ExceptHookArgs) -> None:
+    """Without Raft's thread, the bridge would act on outdated keys. Docker restarts it."""
+    try:
+        log(f"a thread failed, exiting: {death.exc_value!r}")
+    finally:
+        os._exit(1)
+
+
 def main(command: str) -> None:
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(0))
+    threading.excepthook = exit_with_thread
     settings = json.loads(Path(__file__).with_suffix(".json").read_text(encoding="utf-8"))
     if command == "vote":
         vote(settings["raft"])

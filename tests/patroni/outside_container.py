@@ -48,6 +48,19 @@ def step_clock_back(handler):
     handler.write_response(200, "stepped")
 
 
+def fail_rest_loop(handler):
+    """Make the loop that accepts connections raise an error, once."""
+    server = handler.server
+
+    def fail():
+        del server.service_actions
+        print("failing the REST loop", flush=True)
+        raise RuntimeError
+
+    server.service_actions = fail
+    handler.write_response(200, "armed")
+
+
 def leave_out(name):
     install = Hook.install
     Hook.install = lambda hook: hook.name == name or install(hook)
@@ -70,5 +83,6 @@ if __name__ == "__main__":
     hooks.ENDPOINTS["do_GET_everything"] = read_everything
     hooks.ENDPOINTS["do_GET_replaced_methods"] = list_replaced_methods
     hooks.ENDPOINTS["do_GET_step_clock_back"] = step_clock_back
+    hooks.ENDPOINTS["do_GET_fail_rest_loop"] = fail_rest_loop
     leave_out(os.environ["WITHOUT_HOOK"])
     main.main()

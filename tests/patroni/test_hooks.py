@@ -8,6 +8,7 @@ import os
 import ssl
 import tempfile
 import time
+import urllib.request
 from pathlib import Path
 
 import pytest
@@ -185,6 +186,17 @@ def metrics_are_added_and_connections_kept(cluster):
     return is_kept and "kbpg_node_stall_seconds" in node.request("/metrics").text
 
 
+def the_rest_api_outlives_an_error(cluster):
+    node = cluster.primary()
+    node.request("/fail_rest_loop")
+    node.first_logged("failing the REST loop")
+    try:
+        with urllib.request.urlopen(f"http://127.0.0.1:{node.port}/primary", timeout=15):
+            return True
+    except TimeoutError:
+        return False
+
+
 def a_new_ca_is_trusted_without_a_new_certificate(cluster):
     node = cluster.node("a")
     old = Authority(node.directory / "old")
@@ -218,6 +230,7 @@ SCENARIOS = {
     "Postgresql.start": a_restart_does_not_start_partly_rewound_data,
     "RestApiHandler.get_postgresql_status": a_lock_does_not_delay_the_health_check,
     "RestApiHandler.write_response": metrics_are_added_and_connections_kept,
+    "RestApiServer.serve_forever": the_rest_api_outlives_an_error,
     "RestApiServer.process_request_thread": a_new_ca_is_trusted_without_a_new_certificate,
 }
 

@@ -48,7 +48,7 @@ def status(ctx: typer.Context) -> None:
     options: Options = ctx.obj
     with Console.from_options(options) as console:
         with open_session_with_spinner(options, console, "consensus status", READ_REACHABLE_HOSTS) as session:
-            found = consensus_members.read_consensus(runtime_for_session(session, console))
+            found = consensus_members.read_consensus_and_disks(runtime_for_session(session, console))
         console.report(found.to_json(), format_members(found))
     raise typer.Exit(int(Exit.OK if found.is_healthy else Exit.FAILED))
 

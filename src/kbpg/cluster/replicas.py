@@ -435,7 +435,7 @@ def why_not_stop_patroni(
     if not leaders:
         return f"there is no primary, and {store} may need every remaining member"
     for name, status in members.items():
-        if name in leaders and not status.keeps_quorum_without(address):
+        if name in leaders and not status.keeps_quorum_without(address, members.values()):
             return f"{store} would lose its quorum without {host}, according to {name}"
     if not any(name in members for name in leaders):
         return f"{store} on {leaders[0]} is not responding"

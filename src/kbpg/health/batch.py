@@ -156,6 +156,12 @@ def _members_missing_a_live_partner(seen: Facts, members: Mapping[str, MemberFac
     }
 
 
+def _has_failed(seen: Facts, member: MemberFact, host: str) -> bool:
+    """On a busy host, a member may be late with the log for a moment."""
+    status = seen.get_or_none(member, host)
+    return status is None or bool(status.log_failure)
+
+
 def _queries_to_retry(
     seen: Facts, host: str, facts: Sequence[Fact[object]], *, sql: bool
 ) -> list[Fact[object]]:
@@ -172,5 +178,5 @@ def _queries_to_retry(
         if sql and isinstance(fact, SqlFact) and seen.was_queried(fact, host):
             logins.setdefault(fact.login, []).append(fact)
     lost = [each for asked in logins.values() if seen.get_error(asked[-1], host) for each in asked]
-    members = [fact for fact in facts if isinstance(fact, MemberFact) and seen.get_error(fact, host)]
+    members = [fact for fact in facts if isinstance(fact, MemberFact) and _has_failed(seen, fact, host)]
     return [*nodes, *lost, *members] if lost or members else []

@@ -77,6 +77,7 @@ def all_checks(capabilities: Capabilities) -> tuple[Check, ...]:
         *stalls.CHECKS,
         *sessions.CHECKS,
         *_STORE_CHECKS,
+        etcd.LOG_CHECK,
         *network.CHECKS,
         *patroni.PATRONI_CHECKS,
         *patroni.SETTINGS_CHECKS,

@@ -383,13 +383,12 @@ class HealthQueries:
         self.temp_files = TempFilesFact(context.superuser_login())
         self.views = SqlQueries(context)
         self.usage = UsageFact((base,))
-        self.usage_on_db = UsageFact(
-            (base, host_paths(context).data_mount, *context.inventory.postgresql.mounts)
-        )
+        on_db = (host_paths(context).data_mount, consensus_store(context).data_directory)
+        self.usage_on_db = UsageFact((base, *filter(None, on_db), *context.inventory.postgresql.mounts))
         self.clock = ClockFact(context.inventory.prepare.max_clock_skew)
 
     def disk_usage_query(self, context: Context, host: str) -> UsageFact:
-        """Return a host's disk usage query. On a db host it includes the data and `postgresql.mounts`."""
+        """Return a host's disk usage query. A db host's has the data, the consensus log and `postgresql.mounts`."""
         return self.usage_on_db if host in context.db_names else self.usage
 
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import signal
 import sys
+import threading
 from pathlib import Path
 
 SWITCH_INTERVAL = 0.1
@@ -24,10 +25,11 @@ def run_patroni(command: list[str], *, started_as_replica: bool) -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until Patroni handles it
     sys.setswitchinterval(SWITCH_INTERVAL)
 
-    from kbpg.node import startup
+    from kbpg.node import startup, threads
     from kbpg.node.adapter import launch
     from kbpg.node.adapter.settings import Settings
 
+    threading.excepthook = threads.restart_thread
     directory = command[-1]
     # A host that is getting a vote may restart with its new configuration before its container is replaced
     replica_only = started_as_replica and Settings.read(directory).is_replica_only

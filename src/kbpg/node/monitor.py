@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import logging
-import threading
 import time
-from collections.abc import Callable
 
 from kbpg.node import decisions, fencing
 from kbpg.node.adapter.node import REPLICA, Document, Node
@@ -13,23 +11,9 @@ from kbpg.node.decisions import FENCING_CAUSES, STALL_THRESHOLD, Stall
 from kbpg.node.probes import MB, SAMPLE_QUERY, Clock, Disk, Sample, Stopwatch, Wal, ping_postmaster
 from kbpg.node.shutdown import ShutdownTimer
 from kbpg.node.staleness import Staleness
+from kbpg.node.threads import failing_threads, repeat
 
 logger = logging.getLogger("kbpg")
-
-
-def repeat(interval: float, check: Callable[[], None]) -> None:
-    def run() -> None:
-        reported = None
-        while True:
-            try:
-                check()
-            except Exception as error:  # the thread must outlive any failure
-                if repr(error) != reported:
-                    logger.exception("%s failed", check.__name__)
-                reported = repr(error)
-            time.sleep(interval)
-
-    threading.Thread(target=run, name=check.__name__, daemon=True).start()
 
 
 class Monitor:
@@ -119,6 +103,7 @@ class Monitor:
             "fenced": self.fence.reason or "",
             "fencings": fencing.recent_fencings(),
             "delay": round(self.staleness.delay, 1) if self.wal.sample.replayed else 0,
+            "failing_threads": failing_threads(),
         }
 
     def gauges(self) -> dict[str, float]:

@@ -30,6 +30,8 @@ SPARE_BYTES = 1 << 20
 """Written ahead as zeros. Overwriting them needs neither free space nor a commit of the file system's journal."""
 SECTOR = 512
 RETRY_INTERVAL = 1.0
+HUNG_AFTER = 5.0
+"""Seconds after which a write is reported as a failure."""
 
 logger = logging.getLogger("kbpg")
 
@@ -37,6 +39,10 @@ logger = logging.getLogger("kbpg")
 class Vote(NamedTuple):
     term: int
     candidate: str | None
+
+
+def describe_error(error: Exception) -> str:
+    return getattr(error, "strerror", None) or repr(error)
 
 
 def create_durably(path: Path, content: bytes) -> None:
@@ -104,7 +110,7 @@ class JournalFile:
                 self._append(records)
             else:
                 self._rewrite(encode_records(entries))
-        except OSError:
+        except Exception:
             self._size = 0  # the file's state is unknown, so the next attempt rewrites it
             raise
         self.entries = entries
@@ -164,6 +170,8 @@ class DurableLog:
         self._destroyed = False
         self._save_started: float | None = None
         self._last_save_seconds = 0.0
+        self._busy_since: float | None = None
+        self._error = ""
         threading.Thread(target=self._keep_saving, name="raft log", daemon=True).start()
 
     # --- What is durable ---
@@ -184,6 +192,14 @@ class DurableLog:
         started = self._save_started
         return max(self._last_save_seconds, 0.0 if started is None else time.monotonic() - started)
 
+    @property
+    def failure(self) -> str:
+        """Why the log is not being saved, or ""."""
+        since = self._busy_since
+        if since is not None and (seconds := time.monotonic() - since) > HUNG_AFTER:
+            return f"a write has been waiting for the disk for {seconds:.0f} s"
+        return self._error
+
     def entry_at(self, index: int) -> Entry | None:
         offset = index - self._entries[0][1] if self._entries else -1
         return self._entries[offset] if 0 <= offset < len(self._entries) else None
@@ -197,19 +213,20 @@ class DurableLog:
     # --- The writer ---
 
     def _keep_saving(self) -> None:
-        failing = False
         while self._changed.wait() and not self._destroyed:
             self._changed.clear()
+            self._busy_since = time.monotonic()
             try:
                 self._save()
-            except OSError as error:
-                if not failing:
+            except Exception as error:  # noqa: BLE001 (the thread must outlive any failure)
+                if not self._error:
                     logger.error("could not write the Raft log, so this member confirms nothing: %s", error)  # noqa: TRY400
-                failing = True
+                self._error = f"could not write the log: {describe_error(error)}"
                 time.sleep(RETRY_INTERVAL)
                 self._changed.set()
             else:
-                failing = False
+                self._error = ""
+            self._busy_since = None
 
     def _save(self) -> None:
         """The commit index and the vote are read around the entries, so that they are valid for those."""

@@ -10,9 +10,10 @@ import time
 from collections.abc import Callable
 
 from kbpg.node.adapter.node import Document, Node
-from kbpg.node.monitor import Monitor, repeat
+from kbpg.node.monitor import Monitor
 from kbpg.node.probes import Clock, Stopwatch
 from kbpg.node.staleness import DelayedStaleness
+from kbpg.node.threads import repeat
 
 REPLAY_GRACE = 5.0
 """Seconds from the end of the local WAL until a delayed replica must stream again."""

@@ -23,10 +23,10 @@ from pathlib import Path
 
 from kbpg.node import decisions, fencing
 from kbpg.node.adapter.node import WRITABLE_ROLES, Document, Node
-from kbpg.node.monitor import repeat
 from kbpg.node.peer import POSITION_QUERY, Lag, Peer, Position, Report, aged, fetch_report
 from kbpg.node.probes import Clock
 from kbpg.node.shutdown import SHUTDOWN_TIMEOUT, ShutdownTimer
+from kbpg.node.threads import repeat
 from kbpg.wal import parse_lsn
 
 KEY = SLOT = "kbpg_site"

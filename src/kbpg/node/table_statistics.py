@@ -12,7 +12,7 @@ import time
 from datetime import datetime
 
 from kbpg.node.adapter.node import PRIMARY_ROLES, Node, Rows
-from kbpg.node.monitor import repeat
+from kbpg.node.threads import repeat
 
 START_DELAY = 20.0
 """Seconds for clients to reconnect first. The delay doubles after each pass that leaves a table out."""

@@ -31,6 +31,8 @@ import urllib.request
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from kbpg.node.threads import stop_if_watchdog_dies
+
 DEVICE = Path("/run/postgresql/watchdog")
 """The file that Patroni uses as its watchdog device: `watchdog.device` in patroni.yml."""
 POLL_INTERVAL = 0.1
@@ -370,7 +372,7 @@ def run(command: list[str]) -> None:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
         os.execvp(command[0], command)  # noqa: S606
     supervisor = os.getpid()
-    if os.fork() == 0:
+    if (watchdog := os.fork()) == 0:
         data = DataDirectory(Path(os.environ["PGDATA"]))
         threading.Thread(target=follow_disk, args=(data, command[-1]), daemon=True).start()
         fenced = watch(patroni, data)
@@ -381,4 +383,5 @@ def run(command: list[str]) -> None:
             Postmaster().kill(POLL_INTERVAL)
             os.kill(supervisor, signal.SIGKILL)
         os._exit(0)
+    stop_if_watchdog_dies(watchdog, patroni)
     sys.exit(supervise(patroni))

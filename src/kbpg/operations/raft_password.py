@@ -202,8 +202,9 @@ class RaftPasswordPhase(Phase):
 
 def raft_rotation_blockers(runtime: Runtime) -> list[str]:
     """Return why the rotation cannot start: all members must be connected, and all replicas streaming."""
-    seen = consensus_members.read_consensus(runtime)
+    seen = consensus_members.read_consensus_and_disks(runtime)
     lines = seen.connectivity_problems
+    lines += [f"{name} does not store the log: {why}" for name, why in seen.log_failures.items()]
     if not seen.is_healthy and not lines:
         lines.append(
             f"the {seen.title} members do not match the inventory, or have no quorum (kbpg consensus status)"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 
 from kbpg.credentials.model import generate_password
@@ -13,10 +14,17 @@ from kbpg.engine.model import ABSENT, Absent, Change, Impact, ParallelRollout, R
 from kbpg.errors import NotConverged, Refused
 from kbpg.resources.container import BackgroundContainer, ContainerConfiguration, ContainerSpec
 from kbpg.services import etcd
-from kbpg.services.consensus import NEW_CLUSTER_FLAG, Etcd, member_addresses, member_status_fact
+from kbpg.services.consensus import (
+    NEW_CLUSTER_FLAG,
+    Etcd,
+    consensus_state,
+    member_addresses,
+    member_status_fact,
+)
 from kbpg.services.docker import ETCD_CONTAINER
 from kbpg.services.files import FileFact
 from kbpg.services.layout import ETCD, OWNER, host_paths
+from kbpg.services.machine import DiskFact
 from kbpg.services.quorum import ConsensusMember
 
 DEADLINE = 30.0
@@ -32,7 +40,9 @@ class EtcdMembership:
 
     def __init__(self, context: Context) -> None:
         self.addresses, self.status = member_addresses(context), member_status_fact(context)
-        self._files = Etcd(context).data_fact()
+        self._store = Etcd(context)
+        self._files = self._store.data_fact()
+        self._disk = DiskFact(self._store.data_directory)
         self.facts: tuple[Fact[object], ...] = (self.status, self._files)
 
     @property
@@ -52,6 +62,24 @@ class EtcdMembership:
         views = self.with_quorum(facts).values()
         counted = any(self.addresses[host] in (each.address, *each.partners) for each in views)
         return not self.has_data(facts, host) or (bool(views) and not counted)
+
+    def read_disk_fault(self, runtime: Runtime) -> str | None:
+        return self._store.find_disk_fault(
+            runtime.refresh_facts({runtime.place: (self._disk,)}), runtime.place
+        )
+
+    def keeps_quorum_without(self, runtime: Runtime, host: str) -> bool:
+        """A member that waits for a snapshot after its start responds to its peers, and not to clients."""
+        facts = runtime.refresh_facts(dict.fromkeys(self.addresses, (self.status, self._disk)))
+        members = consensus_state(facts, self._store.context).responding_members
+        own = members.get(host)
+        if not (own and own.has_quorum):
+            return False
+        unresponsive = [self.addresses[n] for n in self.addresses if n in runtime.hosts and n not in members]
+        own = replace(
+            own, partners={each: up and each not in unresponsive for each, up in own.partners.items()}
+        )
+        return not own.partners or own.keeps_quorum_without(own.address, members.values())
 
     def await_quorum(self, runtime: Runtime, hosts: Sequence[str] = ()) -> str:
         """Return a host that has a quorum, one of `hosts` if given. Raises `NotConverged`.
@@ -135,6 +163,10 @@ class EtcdContainer(BackgroundContainer):
             if runtime.place in self._members.with_quorum(facts):
                 return
             if (facts.get_or_none(ETCD_CONTAINER) or {}).get(ETCD, {}).get("RestartCount", 0) >= MAX_RESTARTS:
+                if fault := self._members.read_disk_fault(runtime):
+                    raise NotConverged(
+                        f"etcd does not start: {fault}", hint="repair that, and etcd starts by itself"
+                    )
                 runtime.say(f"{runtime.place}: etcd does not start with its data; replacing the member")
                 self._join(runtime)
                 return
@@ -150,10 +182,7 @@ class EtcdContainer(BackgroundContainer):
 
     def _require_quorum_without_this_member(self, runtime: Runtime) -> None:
         for _ in runtime.poll(DEADLINE):
-            own = self._members.with_quorum(runtime.refresh_facts(self._members.everywhere)).get(
-                runtime.place
-            )
-            if own and (not own.partners or own.keeps_quorum_without(own.address)):
+            if self._members.keeps_quorum_without(runtime, runtime.place):
                 return
         raise NotConverged("cannot restart etcd: it would lose its quorum", hint="kbpg consensus status")
 

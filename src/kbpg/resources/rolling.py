@@ -167,11 +167,10 @@ class OneNodeAtATime:
 
     def _wait_until_healthy(self, runtime: Runtime, *, fail_early: bool = True) -> None:
         """Raises `NotConverged` on timeout and, with `fail_early`, `StartFailed` if this node does not start."""
-        # Replay lag is left to the next restart's check, which knows whether it matters
-        ask, problems = replace(self._ask, postgres=None), list[str]()
-        wanted = dict.fromkeys(
-            self._context.db_names, tuple(f for f in self.facts if f != self._ask.postgres)
-        )
+        # Replay lag and full disks are left to the next restart's check, which knows whether they matter
+        ask, problems = replace(self._ask, postgres=None, member_disk=None), list[str]()
+        skipped = (self._ask.postgres, self._ask.member_disk)
+        wanted = dict.fromkeys(self._context.db_names, tuple(f for f in self.facts if f not in skipped))
         for _ in poll_while_advancing(runtime, self._context.db_names, REJOIN_TIMEOUT):
             health = assess(self._context, runtime.refresh_facts(wanted), ask)
             problems = [str(problem) for problem in health.blocking_for(runtime.place, Blocks.OTHER_NODES)]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar
 
 from kbpg.credentials.certificate_store import CA_FILE
@@ -22,10 +22,13 @@ from kbpg.services import etcd, external_etcd, raft
 from kbpg.services.external_etcd import NOT_MANAGED, ExternalConsensus, ExternalEtcdFact, key_prefix
 from kbpg.services.files import AnyEntryFact
 from kbpg.services.layout import ETCD, OWNER, PATRONI, host_paths
+from kbpg.services.machine import Disk, DiskFact
 from kbpg.services.quorum import Consensus, ConsensusMember, ConsensusSummary, MemberFact
 
 NEW_CLUSTER_FLAG = "new-cluster"
 """A file that lets a member without data start a new store, once."""
+MIN_FREE_BYTES = 1 << 20
+"""With less, a member runs on the space that it has allocated ahead, and fails at its next snapshot."""
 
 
 @dataclass(frozen=True)
@@ -80,6 +83,29 @@ class ConsensusStore(ABC):
         """The risks of running the store as the inventory describes it."""
         return []
 
+    @property
+    @abstractmethod
+    def data_directory(self) -> str | None:
+        """Where a member keeps its log; None if the db hosts have no members."""
+
+    def disk_fact(self) -> DiskFact | None:
+        return DiskFact(self.data_directory) if self.data_directory else None
+
+    def find_disk_fault(self, facts: Facts, host: str) -> str | None:
+        """Return None also if `disk_fact` is unknown."""
+        fact = self.disk_fact()
+        disk = facts.get_or_none(fact, host) if fact else None
+        return _describe_disk_fault(disk) if disk else None
+
+    def read_member(self, fact: MemberFact, facts: Facts, host: str) -> ConsensusMember | str:
+        """Return the status of the host's member or why it is unknown, with a fault of its disk as the cause."""
+        fault = self.find_disk_fault(facts, host)
+        try:
+            status = facts.get(fact, host)
+        except NotKnown as error:
+            return f"{error.reason}; {fault}" if fault else error.reason
+        return replace(status, log_failure=fault) if fault else status
+
     @abstractmethod
     def data_fact(self) -> AnyEntryFact | None:
         """Return the query for whether a host has its member's data; None if the db hosts have no members."""
@@ -121,6 +147,16 @@ class ConsensusStore(ABC):
         return own, before if before != own else None
 
 
+def _describe_disk_fault(disk: Disk) -> str | None:
+    if disk.broken:
+        return f"{disk.broken} is not a directory"
+    if disk.read_only:
+        return f"the file system of {disk.at} is read-only"
+    if disk.free < MIN_FREE_BYTES or disk.inodes == 0:
+        return f"the file system of {disk.at} is full"
+    return None
+
+
 class Raft(ConsensusStore):
     diagnosis_facts = (raft.RaftPatchFact(),)
 
@@ -143,8 +179,12 @@ class Raft(ConsensusStore):
             return []
         return [f"Raft is unsafe with build.patch_patroni: false: {raft.UNPATCHED_RISK}; set consensus: etcd"]
 
+    @property
+    def data_directory(self) -> str:
+        return host_paths(self.context).raft_dir
+
     def data_fact(self) -> AnyEntryFact:
-        return AnyEntryFact(host_paths(self.context).raft_dir, ("*.journal", NEW_CLUSTER_FLAG))
+        return AnyEntryFact(self.data_directory, ("*.journal", NEW_CLUSTER_FLAG))
 
     def reset_member(self, host: Writer, when: str) -> str:
         directory, fact = host_paths(self.context).raft_dir, self.data_fact()
@@ -189,8 +229,12 @@ class Etcd(ConsensusStore):
         inventory = self.context.inventory
         return etcd.EtcdFact(inventory.ports.etcd, self.passwords[0], key_prefix(inventory))
 
+    @property
+    def data_directory(self) -> str:
+        return host_paths(self.context).etcd_data_dir
+
     def data_fact(self) -> AnyEntryFact:
-        return AnyEntryFact(f"{host_paths(self.context).etcd_data_dir}/data/member", ("wal",))
+        return AnyEntryFact(f"{self.data_directory}/data/member", ("wal",))
 
     def reset_member(self, host: Writer, when: str) -> str:
         data = f"{host_paths(self.context).etcd_data_dir}/data"
@@ -251,6 +295,10 @@ class ExternalEtcd(ConsensusStore):
     def status_fact(self) -> ExternalEtcdFact:
         return ExternalEtcdFact.from_context(self.context)
 
+    @property
+    def data_directory(self) -> None:
+        return None
+
     def data_fact(self) -> None:
         return None
 
@@ -299,10 +347,4 @@ def member_addresses(context: Context) -> dict[str, str]:
 def consensus_state(facts: Facts, context: Context) -> Consensus:
     """Return the views of all members, from facts that were already gathered."""
     store, fact = consensus_store(context), member_status_fact(context)
-    seen: dict[str, ConsensusMember | str] = {}
-    for name in context.topology.voters:
-        try:
-            seen[name] = facts.get(fact, name)
-        except NotKnown as reason:
-            seen[name] = reason.reason
-    return store.combine(seen)
+    return store.combine({name: store.read_member(fact, facts, name) for name in context.topology.voters})

@@ -35,6 +35,7 @@ RECONNECT_GRACE, POLL_INTERVAL = 1.0, 0.25
 ROOT, PATRONI_ROLE = "root", "patroni"
 ROOT_PASSWORD_FILE = "root-password"  # noqa: S105
 """In `Layout.etcd_data_dir`, where Patroni cannot read it."""
+BEHIND = "it has not applied the leader's committed entries in time"
 
 
 @lru_cache(maxsize=4)
@@ -198,14 +199,19 @@ class EtcdFact(MemberFact):
                 status = replace(status, partners=self._probe_partners(reader, list(status.partners)))
                 if not status.disconnected_partners:
                     break
-            return replace(status, has_keys=self._has_keys(client)) if status.has_quorum else status
+            return self._read_key(client, status) if status.has_quorum else status
 
-    def _has_keys(self, client: EtcdClient) -> bool | None:
+    def _read_key(self, client: EtcdClient, status: ConsensusMember) -> ConsensusMember:
+        """A member responds to this only once it has applied all that the leader has committed."""
         key = base64.b64encode(f"{self.prefix}config".encode()).decode()
         try:
-            return "kvs" in client.query("kv/range", {"key": key, "serializable": True, "keys_only": True})
-        except (EtcdError, TimeoutError):  # the login needs Patroni's user, and a leader
-            return None
+            return replace(
+                status, has_keys="kvs" in client.query("kv/range", {"key": key, "keys_only": True})
+            )
+        except TimeoutError:
+            return replace(status, log_failure=BEHIND)
+        except EtcdError as error:  # Patroni's user may not exist yet
+            return replace(status, log_failure=BEHIND if "timed out" in error.reason else "")
 
     def _probe_partners(self, reader: Reader, partners: Sequence[str]) -> dict[str, bool]:
         reaches = partial(

@@ -96,7 +96,7 @@ class ExternalEtcdView(ConsensusMember):
         """etcd's leader is not known, but a write shows that there is one."""
         return self.has_quorum
 
-    def keeps_quorum_without(self, address: str) -> bool:
+    def keeps_quorum_without(self, address: str, others: Iterable[ConsensusMember] = ()) -> bool:
         return self.has_quorum
 
     def describe(self, peers: int) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from kbpg.engine.facts import Facts, NotKnown, RestFact
@@ -150,6 +150,8 @@ class ProbeReport:
     apply_delay: int = 0
     replaying: bool = False
     later_timeline: str | None = None
+    failing_threads: Mapping[str, str] = field(default_factory=dict)
+    """By name: the last error of each thread that keeps failing (node/threads.py)."""
     features: Sequence[str] = ()
     """Those whose hooks are installed (node/adapter/launch.py)."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
@@ -34,6 +34,8 @@ class ConsensusMember:
     endpoints: Mapping[str, str] = field(default_factory=dict)
     has_keys: bool | None = None
     """Whether a primary has written Patroni's configuration to the store; None if the member does not report it."""
+    log_failure: str = ""
+    """Why it does not store the log, or does not keep up with it, although it may be connected."""
 
     @property
     def endpoint_errors(self) -> list[str]:
@@ -52,14 +54,15 @@ class ConsensusMember:
     def disconnected_partners(self) -> tuple[str, ...]:
         return tuple(partner for partner, connected in self.partners.items() if not connected)
 
-    def keeps_quorum_without(self, address: str) -> bool:
+    def keeps_quorum_without(self, address: str, others: Iterable[ConsensusMember] = ()) -> bool:
         """Return whether, in this member's view, the store keeps its quorum while `address` is down.
 
-        A quorum is more than half of all members that it counts, including ghosts.
+        A quorum is more than half of all members that it counts, including ghosts. Those of `others` that have a
+        `log_failure` do not contribute to it.
         """
-        connected = [partner for partner, up in self.partners.items() if up and partner != address]
-        present = len(connected) + (self.address != address)
-        return present > self.member_count / 2
+        connected = {self.address, *(partner for partner, up in self.partners.items() if up)}
+        failing = {each.address for each in others if each.log_failure}
+        return len(connected - failing - {address}) > self.member_count / 2
 
     def describe(self, peers: int) -> str:
         """`peers` is the number of partners that it should have."""
@@ -173,7 +176,20 @@ class Consensus:
         ]
 
     @property
+    def log_failures(self) -> dict[str, str]:
+        members = self.responding_members.items()
+        return {name: status.log_failure for name, status in members if status.log_failure}
+
+    @property
+    def alarms(self) -> list[str]:
+        return sorted({alarm for status in self.responding_members.values() for alarm in status.alarms})
+
+    @property
     def is_healthy(self) -> bool:
+        return self._is_connected and not self.log_failures and not self.alarms
+
+    @property
+    def _is_connected(self) -> bool:
         """Return whether all members respond, reach each other, agree on the leader, and count no ghost member."""
         statuses = list(self.responding_members.values())
         whole = len(statuses) == len(self.members) and not any(s.disconnected_partners for s in statuses)
@@ -207,6 +223,7 @@ class Consensus:
             "term": status.term,
             "commit_index": status.commit_index,
             "log_length": status.log_length,
+            "log_failure": status.log_failure or None,
             "partners": status.partners,
         }
 
@@ -257,6 +274,8 @@ class Consensus:
         cut_off = {partner for status in found.values() for partner in status.disconnected_partners}
         parts = [f"no response from {', '.join(down)}"] if down else []
         parts += [f"some members are not connected to {', '.join(sorted(cut_off))}"] if cut_off else []
+        parts += [f"{name} does not store the log: {why}" for name, why in self.log_failures.items()]
+        parts += [f"{self.title} has raised the alarm {', '.join(self.alarms)}"] if self.alarms else []
         return f"degraded: {'; '.join(parts) or 'the members disagree about the member list'}"
 
     def failover_refusal(self, node_errors: list[str]) -> Refused:

@@ -107,11 +107,11 @@ class RaftFact(MemberFact):
     def fetch(self, reader: Reader) -> ConsensusMember:
         """Return the status. Raises `NotKnown` if the member is not responding or the password differs.
 
-        A partner is reported as disconnected only after `RECONNECT_GRACE` or `settling` seconds.
+        A disconnected partner or a log failure is reported only after `RECONNECT_GRACE` or `settling` seconds.
         """
         for _ in Poll(RECONNECT_GRACE if self.settling is None else self.settling, POLL_INTERVAL):
             status = fetch_raft_status(reader, self.port, self.password, former=self.former)
-            if not status.disconnected_partners:
+            if not status.disconnected_partners and not status.log_failure:
                 break
         return status
 
@@ -193,7 +193,19 @@ def _status_from_dict(answer: dict[str, Any]) -> ConsensusMember:
         partners={k.removeprefix(prefix): v == 2 for k, v in answer.items() if k.startswith(prefix)},
         address=str(answer.get("self", "")),
         state=STATES.get(int(answer.get("state", -1)), "unknown"),
+        log_failure=_find_log_failure(answer),
     )
+
+
+def _find_log_failure(answer: dict[str, Any]) -> str:
+    """A leader sends its commit index with the entries, so a follower that accepts them is never behind it.
+
+    Only a node reports `kbpg_log_failure` (node/adapter/raft.py), and those of earlier kbpg versions do not.
+    """
+    if failure := answer.get("kbpg_log_failure"):
+        return str(failure)
+    missing = int(answer.get("leader_commit_idx") or 0) - int(answer["commit_idx"])
+    return f"it lacks {missing} of the leader's committed entries" if missing > 0 else ""
 
 
 _KEY_DERIVATION_LOCK = threading.Lock()

@@ -71,16 +71,19 @@ def test_the_last_intact_backup_of_the_current_history_never_expires(newest, lim
     assert full_backups_to_keep([backup(0), backup(10), newest], history(2, (1, 500)), at(99), limit) == 2
 
 
-def test_a_failed_backup_is_reported_and_not_repeated_at_once(disk, monkeypatch):
+@pytest.mark.parametrize(
+    ("error", "text"), [(AgentError("no response"), "no response"), (KeyError("label"), "KeyError: 'label'")]
+)
+def test_a_failed_backup_is_reported_and_not_repeated_at_once(disk, monkeypatch, error, text):
     attempts = []
 
     def take_backup(repo, kind):
         attempts.append(kind)
-        raise AgentError("no response")
+        raise error
 
     monkeypatch.setattr(backups, "expire", lambda repo: [])
     monkeypatch.setattr(backups, "take_backup", take_backup)
     schedule = RepoSchedule()
     for _ in range(2):
         schedule.expire_and_back_up_if_due(Repo(1, STANZA), [], history(1))
-    assert (attempts, schedule.error) == (["full"], "repository 1: no response")
+    assert (attempts, schedule.error) == (["full"], f"repository 1: {text}")

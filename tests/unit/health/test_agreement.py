@@ -22,7 +22,9 @@ from kbpg.health.diagnose import all_checks
 from kbpg.health.status import build_status, status_queries
 from kbpg.monitoring.report.metrics import metrics_from_diagnosis
 from kbpg.resources.rolling import OneNodeAtATime
+from kbpg.services.consensus import consensus_store
 from kbpg.services.haproxy import DirectUsageFact
+from kbpg.services.machine import Disk
 from kbpg.services.patroni import ProbeReport, StreamingReplica
 
 FIRST, SECOND, THIRD = (f"192.0.2.{number}:7000" for number in (1, 2, 3))
@@ -50,6 +52,14 @@ def server(backend, name, status):
     return apply
 
 
+def member_disk(**values):
+    def apply(scenario):
+        fact = consensus_store(scenario.context).disk_fact()
+        scenario.say("db-3", fact, replace(Disk(fact.path, free=1 << 30), **values))
+
+    return apply
+
+
 def no_quorum(scenario):
     for name in scenario.context.db_names:
         scenario.change(name, scenario.ask.member, has_quorum=False)
@@ -64,12 +74,14 @@ def archiving_stuck(scenario):
 WAITING = {**validation_scenario.POOL, "cl_waiting": 4, "maxwait": 3}
 LEAK = {"limit": 125, "primary": 0, "replicas": 125}
 GHOST = {FIRST: True, SECOND: True, "192.0.2.9:7000": True}
+FAILING_THREAD = ProbeReport(failing_threads={"check_wal": "KeyError"})
 TIMEOUT = FactTimeout("no response within 2 s")
 BOTH, OTHER, NONE = {"db-2", "db-3"}, {"db-2"}, set()
 FAULTS = {
     "stalled replay": (lambda s: s.lag("db-3", 8192, 45.0), "replica-lag", OTHER),
     "hung disk": (change("db-1", "node", progress=ProbeReport("disk", 9)), "primary-stalled", BOTH),
     "hung receiver": (change("db-3", "node", progress=ProbeReport("receiver", 9)), "node-stalled", OTHER),
+    "failing thread": (change("db-3", "node", progress=FAILING_THREAD), "patroni-thread-failing", NONE),
     "lock queue": (change("db-1", "postgres", lock_waiters=9), "lock-queue", NONE),
     "no connections": (change("db-1", "postgres", connections=(565, 565)), "connections-full", NONE),
     "leak": (lambda s: s.say("proxy-1", DirectUsageFact(8404), LEAK), "direct-connections-full", NONE),
@@ -89,6 +101,10 @@ FAULTS = {
     "no quorum": (no_quorum, "raft-no-quorum", BOTH),
     "isolated member": (change("db-3", "member", has_quorum=False), "raft-isolated", OTHER),
     "cut link": (change("db-3", "member", partners={FIRST: False, SECOND: True}), "raft-unreachable", OTHER),
+    "member behind": (change("db-3", "member", log_failure="behind"), "consensus-log-failing", OTHER),
+    "member's disk full": (member_disk(free=4096), "consensus-log-failing", OTHER),
+    "member without inodes": (member_disk(inodes=0), "consensus-log-failing", OTHER),
+    "member's disk read-only": (member_disk(read_only=True), "consensus-log-failing", OTHER),
     "extra member": (change("db-3", "member", partners=GHOST), "raft-ghost", NONE),
     "missing member": (change("db-3", "member", partners={FIRST: True}), "raft-member-missing", NONE),
     "no write route": (server("primary", "db-1", "DOWN"), "haproxy-no-leader", NONE),

@@ -33,7 +33,7 @@ def findings(members, cluster=CONTEXT):
         store.put(name, {member_status_fact(cluster).key: members.get(name) or member(name)})
     snapshot = Snapshot(cluster, Facts(store, "cluster"), [], taken=NOW.timestamp())
     found = run_checks(
-        snapshot, (*raft.CHECKS, *etcd.MIGRATION_CHECKS, *etcd.CHECKS, *etcd.EXTERNAL_CHECKS)
+        snapshot, (*raft.CHECKS, *etcd.MIGRATION_CHECKS, *etcd.CHECKS, etcd.LOG_CHECK, *etcd.EXTERNAL_CHECKS)
     ).findings
     return {(each.id, each.host) for each in found}
 
@@ -50,6 +50,7 @@ ALONE = member(FIRST, lost=(SECOND, THIRD), has_quorum=False)
         ({FIRST: member(FIRST, lost=(THIRD,))}, {("etcd-unreachable", THIRD)}),
         ({FIRST: member(FIRST, more=("192.0.2.99:2380",))}, {("etcd-ghost", "cluster")}),
         ({SECOND: member(SECOND, alarms=("NOSPACE",))}, {("etcd-alarm", "cluster")}),
+        ({SECOND: member(SECOND, log_failure="behind")}, {("consensus-log-failing", SECOND)}),
         (
             {FIRST: ALONE, SECOND: DOWN, THIRD: DOWN},
             {("etcd-no-quorum", "cluster"), ("etcd-down", SECOND), ("etcd-down", THIRD)},

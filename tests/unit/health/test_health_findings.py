@@ -1543,7 +1543,8 @@ def test_every_finding_is_covered_by_a_test() -> None:
     tried = {id_ for _, expected, _, _ in CASES for _, id_ in expected}
     here = {
         *(
-            check.id for check in (*etcd.CHECKS, *etcd.EXTERNAL_CHECKS, *etcd.MIGRATION_CHECKS)
+            check.id
+            for check in (*etcd.CHECKS, *etcd.EXTERNAL_CHECKS, *etcd.MIGRATION_CHECKS, etcd.LOG_CHECK)
         ),  # test_etcd_findings.py
         "ca-key-missing",  # test_ca_findings.py
         "ca-replacement-unfinished",
@@ -1586,6 +1587,7 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "site-change-pending", "site-inventories-differ", "site-settings-differ",
         "site-lag",  # in test_site_findings.py
         "replica-isolated",  # in test_replica_only.py
+        "patroni-thread-failing",  # in test_agreement.py
         "replica-timeline",  # in test_agreement.py
         "patroni-outdated",  # in test_patroni_findings.py
         "checksum-failure", "checksum-failure-past",  # in test_checksum_findings.py

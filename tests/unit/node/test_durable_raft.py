@@ -1,18 +1,23 @@
 """Patroni's Raft store with kbpg's extensions, on three members whose disks can hang."""
 
+import errno
 import gc
+import itertools
 import threading
 import time
 from concurrent.futures import Future
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from patroni.dcs.raft import KVStoreTTL, RaftError
 from pysyncobj import SyncObj, journal, serializer
+from pysyncobj.utility import TcpUtility
 from tests.fakes.ports import reserved_port
 
 from kbpg.node import raft_log
 from kbpg.node.adapter import leases, raft
+from kbpg.services.raft import _parse_status
 
 LOCK = {"ttl": 8, "handle_raft_error": False, "prevValue": "holder"}
 
@@ -228,3 +233,88 @@ def test_a_former_leader_with_uncommitted_entries_catches_up_on_several_batches(
     members.start(former)
     until(lambda: members.stores[former].get("last"))
     assert not members.stores[former].get("uncommitted 0")
+
+
+def reported_failure(address):
+    """Return what the controller concludes from the member's response to `status`."""
+    return _parse_status(TcpUtility("secret", 10).executeCommand(address, ["status"])).log_failure
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("error", "text"),
+    [
+        (OSError(errno.ENOSPC, "No space left on device"), "No space left on device"),
+        (MemoryError(), "MemoryError()"),
+    ],
+)
+def test_a_member_reports_why_it_cannot_write_its_log(members, monkeypatch, error, text):
+    members.start()
+    leader, follower, _ = members.leader_first()
+    with monkeypatch.context() as patch:
+        patch.setattr(members.stores[follower]._SyncObj__raftLog._journal, "save", Mock(side_effect=error))
+        assert members.stores[leader].set("key", "value", timeout=30)
+        assert until(lambda: reported_failure(follower)) == f"could not write the log: {text}"
+    until(lambda: not reported_failure(follower))
+
+
+@pytest.mark.slow
+def test_a_member_reports_a_hung_disk(members, monkeypatch):
+    monkeypatch.setattr(raft_log, "HUNG_AFTER", 0.5)
+    members.start()
+    leader, follower, _ = members.leader_first()
+    members.hang_disks([follower])
+    assert members.stores[leader].set("key", "value", timeout=30)
+    assert until(lambda: reported_failure(follower)).startswith("a write has been waiting for the disk")
+    members.recover_disks()
+    until(lambda: not reported_failure(follower))
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:unclosed file.*dump:ResourceWarning")  # pysyncobj, after sending it
+def test_a_member_that_could_not_write_a_snapshot_rejoins_once_there_is_space(members):
+    members.start()
+    *others, full = members.leader_first()
+    members.stop(full)
+    for number in range(5):
+        assert members.stores[others[0]].set("missed", str(number), timeout=30)
+    for store in (members.stores[address] for address in others):
+        until(lambda store=store: store.get("missed")["value"] == "4")
+        store._SyncObj__serializer._Serializer__useFork = False
+        store.forceLogCompaction()
+        until(lambda store=store: store._getRaftLogSize() <= 3)
+    incoming = members.directory / f"{full}.dump.1.tmp"
+    incoming.symlink_to("/dev/full")
+
+    members.start(full)
+    until(lambda: members.stores[full]._getLeader())
+    until(lambda: reported_failure(full) == "could not write the leader's snapshot: No space left on device")
+    of_earlier_version = members.stores[full].getStatus() | {"kbpg_log_failure": None}
+    assert "of the leader's committed entries" in _parse_status(of_earlier_version).log_failure
+
+    incoming.unlink()
+    until(lambda: members.stores[full].get("missed") and not reported_failure(full))
+    members.stop(others[1])
+    assert members.stores[full].set("needs its vote", "value", timeout=30)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("members", [1], indirect=True)
+def test_a_member_outlives_a_failed_tick(members):
+    members.start()
+    [address] = members.leader_first()
+    failed = Mock(side_effect=itertools.chain([KeyError], itertools.repeat(None)))
+    members.stores[address].addOnTickCallback(failed)
+    until(lambda: failed.called)
+    assert members.stores[address].set("key", "value", timeout=10)
+
+
+@pytest.mark.slow
+def test_no_member_of_a_busy_store_is_behind(members):
+    members.start()
+    leader, *followers = members.leader_first()
+    until(lambda: all(members.stores[address].get("ready") for address in followers))
+    for number in range(10):
+        for _ in range(20):
+            members.stores[leader]._delete(str(number), prevExist=True)
+        assert [reported_failure(address) for address in members.addresses] == ["", "", ""]

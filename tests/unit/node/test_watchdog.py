@@ -23,6 +23,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
+import psutil
 import pytest
 import yaml
 from tests.fakes.waiting import HANG_TIMEOUT
@@ -370,6 +371,15 @@ def test_postgresql_exits_before_the_container_when_patroni_is_killed(attended: 
 def test_sigterm_is_forwarded_to_patroni(attended: Any) -> None:
     process, _, _ = attended
     process.terminate()
+    assert process.wait(HANG_TIMEOUT) == 5
+
+
+@pytest.mark.external
+def test_patroni_is_stopped_if_the_watchdog_dies(attended):
+    process, patroni, _ = attended
+    while not (others := {each.pid for each in psutil.Process(process.pid).children()} - {patroni}):
+        time.sleep(0.01)
+    os.kill(others.pop(), signal.SIGKILL)
     assert process.wait(HANG_TIMEOUT) == 5
 
 

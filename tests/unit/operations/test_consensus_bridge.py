@@ -4,6 +4,8 @@ import itertools
 import json
 import random
 import runpy
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -123,3 +125,26 @@ def test_the_two_stores_never_both_have_a_primary_and_one_remains_possible(seed)
         cluster.move(name)
     cluster.settle()
     assert cluster.new.value("leader") is None
+
+
+WITH_FAILING_THREAD = """
+import threading, bridge
+
+def raft(prefix, settings):
+    thread = threading.Thread(target=lambda: 1 / 0)
+    thread.start()
+    thread.join()
+    raise SystemExit(0)
+
+bridge.Raft = raft
+bridge.main("run")
+"""
+
+
+@pytest.mark.external
+def test_the_bridge_exits_if_the_thread_of_its_raft_client_fails(tmp_path):
+    (tmp_path / "bridge.py").write_bytes((templates_directory() / "consensus/bridge.py").read_bytes())
+    (tmp_path / "bridge.json").write_text(json.dumps({"stores": ["raft"], "prefix": "/", "raft": {}}))
+    argv = [sys.executable, "-c", WITH_FAILING_THREAD]
+    done = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (done.returncode, "a thread failed, exiting: ZeroDivisionError" in done.stderr) == (1, True)

@@ -9,6 +9,7 @@ import pytest
 import yaml
 from tests.fakes.small_cluster import DATABASES, context
 
+from kbpg.cluster.replicas import why_not_stop_patroni
 from kbpg.operations.raft import (
     BeforeRebuild,
     config_without_partners,
@@ -89,6 +90,24 @@ def test_stale_members_count_toward_the_quorum() -> None:
     assert member("db-1").keeps_quorum_without(MEMBERS["db-2"])
     assert not member("db-1", away="db-3").keeps_quorum_without(MEMBERS["db-2"])
     assert not member("db-1", ghosts=(GHOST, "192.0.2.98:7000")).keeps_quorum_without(MEMBERS["db-2"])
+
+
+@pytest.mark.parametrize(
+    ("fields", "verdict"),
+    [
+        ({"log_failure": "it lacks 9 entries"}, "degraded: db-3 does not store the log: it lacks 9 entries"),
+        ({"alarms": ("CORRUPT",)}, "degraded: Raft has raised the alarm CORRUPT"),
+    ],
+)
+def test_connected_members_whose_logs_differ_do_not_agree(fields: dict[str, Any], verdict: str) -> None:
+    found = Consensus(MEMBERS, {**consensus().seen, "db-3": replace(member("db-3"), **fields)})
+    assert (found.verdict, found.to_json()["healthy"]) == (verdict, False)
+
+
+def test_a_member_that_does_not_store_the_log_is_the_only_one_that_may_be_stopped() -> None:
+    members = {**consensus().responding_members, "db-3": replace(member("db-3"), log_failure="behind")}
+    assert "would lose its quorum" in str(why_not_stop_patroni("db-2", MEMBERS["db-2"], ("db-1",), members))
+    assert why_not_stop_patroni("db-3", MEMBERS["db-3"], ("db-1",), members) is None
 
 
 def test_no_quorum_if_the_raft_leader_has_none() -> None:

@@ -26,6 +26,7 @@ from kbpg.resources import rolling
 from kbpg.resources.parameter_recovery import unapplied_parameters_fact
 from kbpg.resources.patroni import PrimarySettings
 from kbpg.resources.rolling import OneNodeAtATime, RestartOrder
+from kbpg.services.consensus import consensus_store
 from kbpg.services.node_work import NodeWorkFact
 from kbpg.services.patroni import ConfigFact, NodeFact, NodeStatus, StreamingReplica
 from kbpg.services.quorum import ConsensusMember
@@ -33,6 +34,7 @@ from kbpg.services.raft import RaftFact
 
 CONTEXT = context()
 NODE = NodeFact(8008)
+MEMBER_DISK = consensus_store(CONTEXT).disk_fact()
 POSTGRES = PostgresFact(CONTEXT.superuser_login())
 MENDING = MendingFact()
 RAFT = RaftFact(7000, CREDENTIALS.raft_password)
@@ -146,7 +148,7 @@ class Watched:
             self.mended(*wanted)
             return
         assert set(wanted) == set(DATABASES)
-        assert {fact.key for facts in wanted.values() for fact in facts} <= {NODE.key, RAFT.key, POSTGRES.key}
+        assert {fact for facts in wanted.values() for fact in facts} <= {NODE, RAFT, POSTGRES, MEMBER_DISK}
         found = next(self.looks).knowledge()
         for name in DATABASES:
             self.knowledge.put(name, {fact.key: _answer(found, name, fact) for fact in wanted[name]})

@@ -1,11 +1,13 @@
 """What etcd's responses mean for the quorum, and which consensus store a cluster is found to use."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from tests.fakes.small_cluster import context
 
 from kbpg.engine.facts import Facts, FactStore
+from kbpg.services.consensus import Etcd
 from kbpg.services.consensus_record import (
     ConsensusRecord,
     is_migration_due,
@@ -13,7 +15,7 @@ from kbpg.services.consensus_record import (
     with_installed_store,
     with_store,
 )
-from kbpg.services.etcd import EtcdMember, parse_status
+from kbpg.services.etcd import BEHIND, EtcdError, EtcdMember, parse_status
 from kbpg.services.files import FileState
 
 CONTEXT = context()
@@ -35,6 +37,23 @@ def test_a_learner_or_a_member_without_a_leader_has_no_quorum(more):
 def test_only_alarms_are_taken_from_the_errors():
     errors = ["etcdserver: no leader", "memberID:10 alarm:NOSPACE ", "memberID:11 alarm:NOSPACE "]
     assert parse_status(STATUS | {"errors": errors}, MEMBERS).alarms == ("NOSPACE",)
+
+
+@pytest.mark.parametrize(
+    ("response", "expected"),
+    [
+        ({"kvs": []}, (True, "")),
+        (TimeoutError(), (None, BEHIND)),
+        (EtcdError("etcdserver: request timed out"), (None, BEHIND)),
+        (EtcdError("etcdserver: authentication failed, invalid user ID or password"), (None, "")),
+        (EtcdError("etcdserver: leader changed"), (None, "")),
+    ],
+)
+def test_a_member_is_behind_if_a_linearizable_read_times_out(response, expected):
+    client = Mock(query=Mock(side_effect=[response]))
+    found = Etcd(CONTEXT).status_fact()._read_key(client, parse_status(STATUS, MEMBERS))
+    assert (found.has_keys, found.log_failure) == expected
+    assert "serializable" not in client.query.call_args.args[1]
 
 
 @pytest.mark.parametrize(

@@ -114,7 +114,7 @@ class RepoSchedule:
                 self._next_scan, self._next_attempt = NEVER, time.monotonic() + 15
                 request_poll()
             self.error, self._delay = "", 30.0
-        except (AgentError, OSError) as error:
+        except Exception as error:  # noqa: BLE001 (any failure is reported, and delays the next attempt)
             self.error = f"repository {repo.number}: {describe_error(error)}"
             host.log(self.error)
             self._next_attempt = time.monotonic() + self._delay

@@ -11,8 +11,9 @@ from kbpg.engine.facts import CallFact, Fact, FactsByHost, FactTimeout, SqlFact,
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import STREAM_ROLE
-from kbpg.services.consensus import member_status_fact
+from kbpg.services.consensus import consensus_store
 from kbpg.services.haproxy import DirectUsageFact, HaproxyFact
+from kbpg.services.machine import DiskFact
 from kbpg.services.patroni import ClusterFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact, console_login
 from kbpg.services.quorum import MemberFact
@@ -136,12 +137,15 @@ class AssessmentQueries:
     haproxy_port: PortFact | None = None
     pgbouncer_port: PortFact | None = None
     direct: DirectUsageFact | None = None
+    member_disk: DiskFact | None = None
 
     @classmethod
     def for_nodes(cls, context: Context) -> AssessmentQueries:
         """Return the queries for what each node reports about itself."""
         node = NodeFact(context.inventory.ports.patroni)
-        return cls(node, member_status_fact(context), PostgresFact(context.superuser_login()))
+        store = consensus_store(context)
+        postgres = PostgresFact(context.superuser_login())
+        return cls(node, store.status_fact(), postgres, member_disk=store.disk_fact())
 
     @classmethod
     def for_cluster(cls, context: Context) -> AssessmentQueries:
@@ -158,7 +162,8 @@ class AssessmentQueries:
 
     @property
     def db_host_facts(self) -> tuple[Fact[object], ...]:
-        return tuple(fact for fact in (self.node, self.member, self.postgres, self.cluster) if fact)
+        facts = (self.node, self.member, self.postgres, self.cluster, self.member_disk)
+        return tuple(fact for fact in facts if fact)
 
     def by_host(self, context: Context) -> FactsByHost:
         on_proxies = (

@@ -34,7 +34,7 @@ from kbpg.services.patroni import (
     streaming_replicas,
 )
 from kbpg.services.pgbouncer import PgBouncerStatus
-from kbpg.services.quorum import Consensus, ConsensusMember
+from kbpg.services.quorum import Consensus
 from kbpg.services.virtual_ip import client_errors, foreign_holder, holders
 
 T = TypeVar("T")
@@ -224,12 +224,13 @@ class StateReader:
         """A node that is to get a vote has no member before its restart. The others report it as missing."""
         fact = self._ask.member
         joining = {name for name, node in self._nodes.items() if node.progress.replica_only}
-        seen: dict[str, ConsensusMember | str] = {
-            name: self._reason(fact, name) or self._facts.get(fact, name)
+        store = consensus_store(self._context)
+        seen = {
+            name: store.read_member(fact, self._facts, name)
             for name in self._context.topology.voters
             if fact and not (name in joining and self._error(fact, name))
         }
-        return consensus_store(self._context).combine(seen)
+        return store.combine(seen)
 
     # --- Proxies ---
 

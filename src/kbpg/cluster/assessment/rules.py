@@ -28,6 +28,7 @@ def find_problems(state: ClusterState) -> Iterable[Problem]:
     yield from _session_problems(state)
     for member in state.members:
         yield from _node_problems(member)
+        yield from _thread_problems(member.name, state)
         yield from _replica_problems(member, state)
     yield from _synchronous_problems(state)
     yield from _patroni_problems(state)
@@ -252,6 +253,14 @@ HOST_SLOW = ProblemKind(("host-slow",))
 PATRONI_UNRESPONSIVE = ProblemKind(("patroni-silent",))
 POSTGRES_UNRESPONSIVE = ProblemKind(("postgres-silent", "postgres-down", *NOT_STREAMING.findings))
 LOGIN_REJECTED = ProblemKind(("postgres-silent", "role-password"))
+THREAD_FAILING = ProblemKind(
+    ("patroni-thread-failing",),
+    advice=Advice(
+        "a thread in Patroni keeps failing",
+        "it is restarted each time, but its work, such as detecting a stall, is not done",
+        "{kbpg} logs --host {host} patroni",
+    ),
+)
 
 
 def _node_problems(member: MemberStatus) -> Iterable[Problem]:
@@ -267,6 +276,12 @@ def _node_problems(member: MemberStatus) -> Iterable[Problem]:
         yield Problem(POSTGRES_UNRESPONSIVE, name, f"PostgreSQL on {name} is not responding", detail)
 
 
+def _thread_problems(name: str, state: ClusterState) -> Iterable[Problem]:
+    if failing := state.progress.get(name, ProbeReport()).failing_threads:
+        detail = ", ".join(f"{thread} ({error})" for thread, error in failing.items())
+        yield Problem(THREAD_FAILING, name, f"a thread in Patroni on {name} keeps failing", detail)
+
+
 # --- The consensus store ---
 
 
@@ -278,9 +293,11 @@ MEMBER_ISOLATED = ProblemKind(
     ("raft-isolated", "etcd-unreachable", "external-etcd-unusable"), Blocks.OTHER_NODES
 )
 MEMBER_UNREACHABLE = ProblemKind(("raft-unreachable", "etcd-unreachable"), Blocks.OTHER_NODES)
+MEMBER_NOT_STORING = ProblemKind(("consensus-log-failing",), Blocks.OTHER_NODES, 10.0)
+"""A member that has just started may still be catching up."""
 MEMBER_NOT_IN_INVENTORY = ProblemKind(("raft-ghost", "etcd-ghost"))
 MEMBER_LIST_INCOMPLETE = ProblemKind(("raft-member-missing", "etcd-unreachable"))
-QUORUM_KINDS = (NO_QUORUM, MEMBER_UNRESPONSIVE, MEMBER_ISOLATED, MEMBER_UNREACHABLE)
+QUORUM_KINDS = (NO_QUORUM, MEMBER_UNRESPONSIVE, MEMBER_ISOLATED, MEMBER_UNREACHABLE, MEMBER_NOT_STORING)
 MEMBERSHIP_KINDS = (MEMBER_NOT_IN_INVENTORY, MEMBER_LIST_INCOMPLETE)
 ENDPOINT_UNUSABLE = ProblemKind(("external-etcd-endpoint",))
 STORE_ALARM = ProblemKind(("etcd-alarm",))
@@ -308,8 +325,10 @@ def _quorum_problems(state: ClusterState) -> Iterable[Problem]:
         elif store.hosts_with_quorum and not view.has_quorum:
             detail = "; ".join(view.endpoint_errors) or "it is cut off from the other members"
             yield Problem(MEMBER_ISOLATED, name, f"{title} on {name} has no quorum", detail)
-    if alarms := sorted({alarm for view in views for alarm in view.alarms}):
-        yield Problem(STORE_ALARM, CLUSTER, f"{title} has raised the alarm {', '.join(alarms)}")
+    for name, why in store.log_failures.items():
+        yield Problem(MEMBER_NOT_STORING, name, f"{title} on {name} does not store the log", why)
+    if store.alarms:
+        yield Problem(STORE_ALARM, CLUSTER, f"{title} has raised the alarm {', '.join(store.alarms)}")
 
 
 def _membership_problems(state: ClusterState) -> Iterable[Problem]:

@@ -10,11 +10,15 @@ from kbpg.health.incident_queries import DiskContentsFact, DiskEntry
 from kbpg.health.queries import DiskUsage
 from kbpg.health.snapshot import Snapshot
 from kbpg.meter import format_bytes
+from kbpg.services.consensus import consensus_store
 
 WARNING_FRACTION, CRITICAL_FRACTION = 0.10, 0.03
 """Fractions of free disk space: below the first is a warning; below the second PostgreSQL is about to stop."""
 DOCKER_DISK_FULL_WHY = "without disk space for Docker, containers cannot be replaced and their logs are lost"
 MOUNT_FULL_WHY = "WAL that cannot be archived there accumulates on the primary's disk until that is full"
+STORE_DISK_FULL_WHY = (
+    "a member of the consensus store that cannot write its log does not count toward the quorum"
+)
 LISTED_ENTRIES = 5
 KNOWN_CONTENTS = {
     "pgdata/base": "tables, indexes and temporary files",
@@ -28,8 +32,11 @@ KNOWN_CONTENTS = {
 
 
 def check_disk_space(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the file systems that are nearly full: those of the data, Docker and `postgresql.mounts`."""
+    """Yield the nearly full file systems of the data, the consensus log, Docker and `postgresql.mounts`."""
     paths, mounts = snapshot.paths, snapshot.inventory.postgresql.mounts
+    reasons = dict.fromkeys(mounts, MOUNT_FULL_WHY)
+    if store_directory := consensus_store(snapshot.context).data_directory:
+        reasons[store_directory] = STORE_DISK_FULL_WHY
     for host in (each.name for each in snapshot.connected_hosts):
         usages = snapshot.facts.get_or_none(snapshot.ask.disk_usage_query(snapshot.context, host), host) or ()
         data = paths.data_mount if any(each.path == paths.data_mount for each in usages) else paths.base
@@ -44,7 +51,7 @@ def check_disk_space(snapshot: Snapshot) -> Iterable[Observation]:
                 f"{usage.free >> 20} MB of {usage.size >> 20} MB free ({share:.0%}) at {usage.path}",
                 (*(_describe(snapshot, each) for each in contents[:LISTED_ENTRIES]), *advice),
                 remedy,
-                why="" if ours else MOUNT_FULL_WHY if usage.path in mounts else DOCKER_DISK_FULL_WHY,
+                why="" if ours else reasons.get(usage.path, DOCKER_DISK_FULL_WHY),
                 severity=Severity.CRITICAL if ours and share < CRITICAL_FRACTION else Severity.WARNING,
                 subject="" if usage.path == data else usage.path,
             )

@@ -1,4 +1,4 @@
-"""Health checks for etcd, and for the migration or loss of any consensus store."""
+"""Health checks for etcd, and for the log, migration or loss of any consensus store."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from kbpg.health.finding import Severity, step_repair
 from kbpg.health.snapshot import Snapshot
 from kbpg.resources.etcd import EtcdContainer
 from kbpg.resources.first_primary import StoreInspector
+from kbpg.services.consensus import consensus_store
 from kbpg.services.consensus_record import describe_migration, find_record, is_migration_due
 from kbpg.services.layout import ETCD
 
@@ -47,6 +48,10 @@ def check_members_running(snapshot: Snapshot) -> Iterable[Observation]:
         if error or lines:
             remedy = "" if lines else f"{{kbpg}} logs --host {host} {ETCD}"
             seen = error or f"the container {ETCD} is not in the expected state: {lines[0]}"
+            if error and (fault := consensus_store(snapshot.context).find_disk_fault(snapshot.facts, host)):
+                remedy = "free up space on that file system, or repair it; etcd then starts by itself"
+                yield Observation(host, f"{seen}; {fault}", lines, remedy)
+                continue
             yield Observation(
                 host, seen, lines, remedy, repair=repair, severity=None if error else Severity.WARNING
             )
@@ -103,6 +108,16 @@ MIGRATION_CHECKS = (
         check_store_lost,
         explained_by=("raft-rebuild-unfinished",),
     ),
+)
+LOG_CHECK = Check(
+    "consensus-log-failing",
+    "a member of the consensus store does not store the log",
+    Severity.CRITICAL,
+    "it is connected, but cannot be relied on for the quorum: if another member fails, there may be no failover",
+    "free up space on its disk, or repair the disk; the member then catches up by itself. If the disk works: "
+    "{kbpg} logs --host {host}",
+    observe_problems(rules.MEMBER_NOT_STORING),
+    explained_by=(*HOST_FAULT, "primary-stalled", "node-stalled", "raft-no-quorum", "etcd-no-quorum"),
 )
 CHECKS = (
     Check(

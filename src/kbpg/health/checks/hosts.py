@@ -611,7 +611,7 @@ HOST_CHECKS = (
         "the disk is nearly full",
         Severity.WARNING,
         "PostgreSQL stops when it cannot write WAL, and a replica with a full disk cannot catch up; Docker's disk "
-        "and those of postgresql.mounts are checked too",
+        "and those of the consensus store and postgresql.mounts are checked too",
         "free up disk space; `df -h` shows which file system is full",
         check_disk_space,
     ),

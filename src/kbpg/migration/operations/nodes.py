@@ -219,8 +219,9 @@ def require_quorum_without(runtime: Runtime, name: str) -> None:
     if runtime.context.inventory.topology.is_replica_only(name):
         return
     for _ in runtime.poll(20.0):
-        status = require_quorum(runtime).responding_members.get(primary)
-        if status and status.keeps_quorum_without(member_addresses(runtime.context)[name]):
+        members = require_quorum(runtime).responding_members
+        status = members.get(primary)
+        if status and status.keeps_quorum_without(member_addresses(runtime.context)[name], members.values()):
             return
     raise Refused(f"the quorum would be lost without {name}", hint="bring the other db hosts back first")
 

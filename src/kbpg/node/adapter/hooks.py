@@ -24,6 +24,7 @@ from kbpg.node.extension import Extension
 from kbpg.node.monitor import Monitor
 from kbpg.node.probes import Clock
 from kbpg.node.replica import ReplicaMonitor
+from kbpg.node.threads import run_essential
 from kbpg.node.tls import RestCertificates
 
 HOOKS = HookSet()
@@ -166,6 +167,12 @@ def write_response(
         headers["Connection"] = "keep-alive"
         headers["Content-Length"] = str(len(body.encode()))
     original(connection.status_code(request, status_code), body, content_type, headers)
+
+
+@HOOKS.replaces(RestApiServer, RestApiServer.serve_forever)
+def serve_or_exit(_: RestApiServer, original: Callable[[float], None], poll_interval: float = 0.5) -> None:
+    """A primary without its REST API would keep the leader lock, and get no clients from HAProxy."""
+    run_essential("REST API", lambda: original(poll_interval))
 
 
 @HOOKS.replaces(RestApiServer, RestApiServer.process_request_thread)

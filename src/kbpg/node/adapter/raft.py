@@ -6,6 +6,7 @@ See docs/adr/0039-durable-raft.md.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -16,7 +17,8 @@ from pysyncobj.node import Node
 
 from kbpg.durable import replace_durably
 from kbpg.node.adapter.patching import HookSet
-from kbpg.node.raft_log import DurableLog
+from kbpg.node.raft_log import DurableLog, describe_error
+from kbpg.node.threads import run_essential
 
 HOOKS = HookSet()
 Message = dict[str, Any]
@@ -25,6 +27,8 @@ REPLY_DELAY = 0.03
 SAVES_PER_ELECTION, MAX_ELECTION_DELAY = 3, 10.0
 """Election timeouts grow by the time for this many writes, up to that many seconds."""
 NEED_SAVED_VOTE = ("request_vote", "response_vote", "append_entries")
+
+logger = logging.getLogger("kbpg")
 
 
 class Member:
@@ -40,6 +44,17 @@ class Member:
         self._requested: dict[int, int] = {}
         """As a follower: the index from which it has asked the leader to send again, by term."""
         self._commit_index = store.raftCommitIndex
+        self._snapshot_error = ""
+
+    @property
+    def log_failure(self) -> str:
+        return self._log.failure or self._snapshot_error
+
+    def snapshot_failed(self, error: OSError) -> None:
+        """The leader sends it again, until this member accepts entries."""
+        if not self._snapshot_error:
+            logger.error("could not write the Raft leader's snapshot, so this member stays behind: %s", error)
+        self._snapshot_error = f"could not write the leader's snapshot: {describe_error(error)}"
 
     def send(self, node: Node, message: Message) -> bool:
         if message["type"] in NEED_SAVED_VOTE and not self._log.is_vote_saved:
@@ -51,6 +66,7 @@ class Member:
             message = {**message, "next_node_idx": self._lowest_request(message["next_node_idx"])}
         if message["type"] == "next_node_idx" and message["success"]:
             self._requested.clear()
+            self._snapshot_error = ""
             self._wait_briefly()
             synced = min(self._log.synced_index, message["next_node_idx"] - 1)
             message = {**message, "synced": synced, "term": self._store.raftCurrentTerm}
@@ -126,6 +142,12 @@ def create_member(
         store._SyncObj__transport.send = store.kbpg.send
 
 
+@HOOKS.replaces(SyncObj, SyncObj.doTick)
+def tick_or_exit(store: SyncObj, original: Callable[[float], None], timeToWait: float = 0.0) -> None:
+    """A member whose ticks keep failing halfway would disrupt the others, with its heartbeats or its elections."""
+    run_essential("Raft", lambda: original(timeToWait))
+
+
 @HOOKS.replaces(SyncObj, SyncObj._onTick)
 def send_and_tick(store: SyncObj, original: Callable[[float], None], timeToWait: float = 0.0) -> None:
     if store.kbpg:
@@ -144,7 +166,17 @@ def apply_durable_entries(store: SyncObj, original: Callable[[], bool]) -> bool:
 def receive(store: SyncObj, original: Callable[[Node, Message], None], node: Node, message: Message) -> None:
     if store.kbpg:
         store.kbpg.receive(node, message)
-    original(node, message)
+    try:
+        original(node, message)
+    except OSError as error:  # pysyncobj does not expect closing a file to fail
+        if not (store.kbpg and message.get("serialized")):
+            raise
+        store.kbpg.snapshot_failed(error)
+
+
+@HOOKS.replaces(SyncObj, SyncObj.getStatus)
+def report_log_failure(store: SyncObj, original: Callable[[], Message]) -> Message:
+    return original() | {"kbpg_log_failure": store.kbpg.log_failure if store.kbpg else ""}
 
 
 @HOOKS.replaces(SyncObj, SyncObj._SyncObj__loadDumpFile)

@@ -1,0 +1,64 @@
+"""When a member of etcd may be restarted or replaced, while one of them cannot write."""
+
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import context
+
+from kbpg.engine.facts import Facts, FactStore, NotKnown
+from kbpg.engine.model import Runtime
+from kbpg.errors import NotConverged
+from kbpg.resources.etcd import MAX_RESTARTS, EtcdContainer, EtcdMembership
+from kbpg.services.consensus import Etcd, member_addresses
+from kbpg.services.docker import ETCD_CONTAINER
+from kbpg.services.machine import Disk
+from kbpg.services.quorum import ConsensusMember
+
+CONTEXT = context("consensus: etcd\n")
+ADDRESSES = member_addresses(CONTEXT)
+FIRST, SECOND, THIRD = ADDRESSES
+STATUS, DISK = Etcd(CONTEXT).status_fact(), Etcd(CONTEXT).disk_fact()
+FULL = Disk(DISK.path, free=0)
+DOWN = NotKnown("timed out")
+
+
+def member(name):
+    partners = {address: True for other, address in ADDRESSES.items() if other != name}
+    return ConsensusMember(ADDRESSES[FIRST], True, 1, 1, 0, partners, ADDRESSES[name])
+
+
+def runtime_with(on_third, connected=ADDRESSES):
+    store = FactStore()
+    for name in ADDRESSES:
+        store.put(name, {STATUS.key: member(name), DISK.key: Disk(DISK.path, 1 << 30)})
+    store.put(THIRD, {fact.key: value for fact, value in on_third.items()})
+    hosts = {name: FakeHost(name) for name in connected}
+    return Runtime(THIRD, hosts, FakeHost("controller"), CONTEXT, Facts(store, THIRD), Mock(), Mock())
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [{DISK: FULL}, {STATUS: replace(member(THIRD), log_failure="behind")}, {STATUS: DOWN}],
+    ids=["full disk", "behind", "responds only to its peers"],
+)
+def test_only_the_failing_member_may_be_restarted(fault):
+    members = EtcdMembership(CONTEXT)
+    assert members.keeps_quorum_without(runtime_with({}), SECOND)
+    assert not members.keeps_quorum_without(runtime_with(fault), SECOND)
+    assert members.keeps_quorum_without(runtime_with(fault), THIRD) is (DOWN not in fault.values())
+
+
+def test_a_member_on_a_host_without_ssh_counts_if_its_peers_reach_it():
+    runtime = runtime_with({STATUS: DOWN}, connected=(FIRST, SECOND))
+    assert EtcdMembership(CONTEXT).keeps_quorum_without(runtime, SECOND)
+
+
+def test_a_member_that_exits_because_of_a_full_disk_keeps_its_data():
+    exiting = {"etcd": {"RestartCount": MAX_RESTARTS}}
+    runtime = runtime_with({STATUS: DOWN, DISK: FULL, ETCD_CONTAINER: exiting})
+    container = Mock(_members=EtcdMembership(CONTEXT))
+    with pytest.raises(NotConverged, match="is full"):
+        EtcdContainer._replace_if_it_keeps_exiting(container, runtime)
+    container._join.assert_not_called()
