@@ -8,7 +8,7 @@ import pytest
 from tests.lab.every_node import writing_directly
 from tests.lab.faults import NO_QUORUM, await_findings, await_promotion, cut, primary_and_replicas
 from tests.lab.harness import DB, PROXIES, REST, killed_on_exit
-from tests.lab.load import writing
+from tests.lab.load import no_client_errors, writing
 from tests.lab.silent import KINDS, silent
 
 TTL = 20
@@ -91,13 +91,11 @@ def test_a_hung_patroni_that_is_told_to_stop_leaves_no_postgresql_running(cluste
     with checking_for_two_primaries(cluster):
         for host in (replica, primary):
             cluster.sh(host, STOP_THE_LOOP)
+            log = f"docker logs --since {cluster.sh(host, 'date +%s').strip()} patroni 2>&1"
             cluster.sh(host, "docker kill --signal TERM patroni")
             cluster.until(lambda: not cluster.sh(host, "pgrep -x postgres || true"), TTL + 5, "the stop")  # noqa: B023
-            print(host, cluster.sh(host, "docker logs --tail 12 patroni 2>&1"))
             if host == replica:
-                assert "database system is shut down" in cluster.sh(
-                    host, "docker logs --tail 30 patroni 2>&1"
-                )
+                assert "database system is shut down" in cluster.sh(host, log)
             cluster.sh(host, "docker restart patroni")
             cluster.await_streaming(90)
 
@@ -127,6 +125,26 @@ def test_failsafe_mode_keeps_the_primary_only_while_it_reaches_all_nodes(cluster
         partition(cluster, primary, replicas)
         cluster.everywhere("iptables -F", replicas)
         await_promotion(cluster, replicas)
+
+
+@pytest.mark.layout("etcd")
+@pytest.mark.keeps_cluster
+def test_failsafe_mode_begins_before_the_watchdog_fences_the_primary(cluster):
+    """An unpatched Patroni waits longest if every etcd member hangs, and does not even list the others."""
+    primary, started = cluster.leader(), cluster.started()
+
+    def in_failsafe_mode():
+        return cluster.rest(primary).get("failsafe_mode_is_active")
+
+    with no_client_errors(cluster) as load:
+        for _ in range(3):
+            cluster.everywhere("pkill -STOP -x etcd", DB)
+            print(f"failsafe mode after {cluster.until(in_failsafe_mode, 3 * TTL, 'failsafe mode'):.1f} s")
+            load.keep_writing_for(TTL / 2)
+            cluster.everywhere("pkill -CONT -x etcd", DB)
+            cluster.until(lambda: not in_failsafe_mode(), 3 * TTL, "a renewal of the lock")
+            cluster.await_streaming(90)
+    assert (cluster.leader(), cluster.started()) == (primary, started)
 
 
 @pytest.mark.layout("etcd")
