@@ -238,7 +238,7 @@ def _why_promotion_would_be_slow(rows: Sequence[Sequence[Any]] | None) -> str:
     kind, event, left, done = rows[0]
     if not left:
         return ""
-    if kind in ("Lock", "BufferPin") or event.startswith("RecoveryConflict"):
+    if kind == "Lock" or event.startswith(("BufferPin", "BufferCleanup", "RecoveryConflict")):
         return "a query on it is blocking WAL replay, for at most max_standby_streaming_delay"
     if left <= NEGLIGIBLE_BACKLOG or done * MAX_PAUSE_SECONDS >= left * REPLAY_SAMPLE_SECONDS:
         return ""

@@ -190,24 +190,33 @@ class SwappedFact(ShellFact[int | None]):
 
 @dataclass(frozen=True)
 class OutdatedPgbouncerFact(ContainerProbe[str]):
-    """The running PgBouncer's package version if it is older than `fixed`; "unknown" without a record; else ""."""
+    """The running PgBouncer's package version if it lacks the fix; "unknown" without a record; else ""."""
 
-    fixed: str = "1.24.1-1+deb13u3"
+    fixed: str = "1.26.1"
+    backported: str = "1.24.1-1+deb13u3"
     container = PGBOUNCER
+
+    @property
+    def _is_fixed(self) -> str:
+        """A shell condition on the version in `v`."""
+        compare = 'dpkg --compare-versions "${v:-0}"'
+        return (
+            f"{{ {compare} ge {self.fixed} || {{ {compare} ge {self.backported} && {compare} lt 1.25; }}; }}"
+        )
 
     @property
     def shortcut(self) -> str:
         """Succeed only for a fixed version. The host may lack dpkg."""
         read = f"v=$(sed -n 's/^Version: //p' \"$root{_PGBOUNCER_PACKAGE}\")"
-        return f'{read} && dpkg --compare-versions "${{v:-0}}" ge {shlex.quote(self.fixed)}'
+        return f"{read} && {self._is_fixed}"
 
     @property
     def script(self) -> str:
         inside = (
             f"v=$(sed -n 's/^Version: //p' {_PGBOUNCER_PACKAGE} 2>/dev/null); "
-            'dpkg --compare-versions "${v:-0}" ge "$0" || echo "${v:-unknown}"'
+            f'{self._is_fixed} || echo "${{v:-unknown}}"'
         )
-        return shlex.join(["docker", "exec", PGBOUNCER, "sh", "-c", inside, self.fixed])
+        return shlex.join(["docker", "exec", PGBOUNCER, "sh", "-c", inside])
 
     def parse(self, output: Output) -> str:
         if not output.ok:

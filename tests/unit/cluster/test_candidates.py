@@ -117,6 +117,8 @@ IDLE, MB = ("Activity", "RecoveryWalStream"), 1 << 20
             f"it still has {9 * MB} bytes of WAL to replay: recovery_min_apply_delay delays its replay",
         ),
         (("IPC", "RecoveryConflictSnapshot", 99, 0), "a query on it is blocking WAL replay"),
+        (("BufferPin", "BufferPin", 99, 0), "a query on it is blocking WAL replay"),
+        (("Buffer", "BufferCleanup", 99, 0), "a query on it is blocking WAL replay"),
         (("Lock", "relation", 99, 0), "a query on it is blocking WAL replay"),
     ],
 )

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
+import shutil
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -55,6 +58,22 @@ def test_a_log_that_may_match_is_read_through_docker(tmp_path: Path, name: str) 
 def test_other_log_drivers_are_read_through_docker(tmp_path: Path, log: str) -> None:
     (tmp_path / "container.log").touch()
     assert run_probe(tmp_path, UnknownStatementsFact(), UNKNOWN, log) == (UNKNOWN,)
+
+
+@pytest.mark.skipif(not shutil.which("dpkg"), reason="needs dpkg")
+@pytest.mark.parametrize(
+    ("version", "is_vulnerable"),
+    [
+        ("1.24.1-1+deb13u2", True),
+        ("1.24.1-1+deb13u3", False),
+        ("1.26.0-1.pgdg13+1", True),
+        ("1.26.1-1.pgdg13+1", False),
+    ],
+)
+def test_pgbouncer_needs_the_fixed_release_or_debians_backport(version: str, is_vulnerable: bool) -> None:
+    inside = shlex.split(OutdatedPgbouncerFact().script)[-1]
+    printed = subprocess.check_output(["sh", "-c", f"sed() {{ echo {version}; }}; {inside}"], text=True)
+    assert printed.split() == [version] * is_vulnerable
 
 
 def test_docker_exec_is_used_if_the_root_directory_cannot_be_read(tmp_path: Path) -> None:

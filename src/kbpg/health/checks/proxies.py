@@ -436,7 +436,7 @@ def check_pgbouncer_vulnerability(snapshot: Snapshot) -> Iterable[Observation]:
     fact = OutdatedPgbouncerFact()
     for name in snapshot.connected_proxies:
         if version := snapshot.facts.get_or_none(fact, name):
-            seen = f"the package version is {version}; {fact.fixed} fixes CVE-2026-107350"
+            seen = f"the package version is {version}; {fact.fixed} and {fact.backported} fix CVE-2026-107350"
             yield Observation(name, seen, remedy="{kbpg} apply-all" if version == "unknown" else "")
 
 
