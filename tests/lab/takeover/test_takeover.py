@@ -79,6 +79,7 @@ def test_format_1_keeps_its_tables_and_privileges(bare, tmp_path):
 @pytest.mark.layout("raft")
 def test_format_2_keeps_its_backups(bare, tmp_path):
     bare.edit(backup={"repositories": [{"type": "host"}], "prove_every": 0})
+    bare.set("build", packages=["pgbackrest=2.55.1-1"])  # that release installs the newest
     install_release(bare, FORMAT_2, tmp_path)
     until(
         lambda: bare.exists(REPOSITORY_HOST, f"{REPOSITORY}/backup/*/2*/backup.manifest"),

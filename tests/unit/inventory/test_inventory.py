@@ -389,3 +389,10 @@ def test_jump_host_version_and_size_helpers() -> None:
         "16MB",
         "1TB",
     ]
+
+
+def test_postgresql_19_needs_a_current_pgbackrest_only_with_backups() -> None:
+    versions = "versions: {postgresql: 19, pgvector: 0.8.7, pgbackrest: 2.55.1}\n"
+    assert inventory(versions).images.pgvector == "pgvector/pgvector:0.8.7-pg19-trixie"
+    with pytest.raises(InventoryError, match=r"expected 2\.60\.0 or newer for PostgreSQL 19"):
+        inventory(versions + "backup: {repositories: [{type: host}]}")
