@@ -39,7 +39,7 @@ running() {
 older_than_a_minute() { [ -z "$(find "$1" -mmin -1 2> /dev/null)" ]; }
 
 # In this order: push.sh moves its results from the first place to the second.
-stored() { [ -e "$queue.$1/archive/$stanza/out/$name.ok" ] || [ -e "$root/stored/$name.$1" ]; }
+stored() { [ -e "$queue.$1/$name.ok" ] || [ -e "$root/stored/$name.$1" ]; }
 
 stored_everywhere() {
     for repository in $REPOSITORIES; do stored "$repository" || return 1; done

@@ -10,7 +10,7 @@ from tests.lab.load import no_client_errors
 
 pytestmark = [pytest.mark.layout("backup"), pytest.mark.timeout(900)]
 
-COUNT_UPLOADS = "pgrep -cf '[r]epo2.conf .*archive-push:local'"
+COUNT_UPLOADS = "pgrep -cf '[r]epo2.conf .*archive-push '"
 QUERY_A_NEW_STANZA = """
 from kbpg.backup.agent.repository import Repo
 repo = Repo(2, "keybuzz-1")

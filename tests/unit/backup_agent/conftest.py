@@ -53,7 +53,7 @@ def archive(disk, tmp_path, monkeypatch):
     monkeypatch.setattr(Repo, "backups", lambda repo: [])
     monkeypatch.setattr(Repo, "read", lambda repo, file, raw=False: (root / file.path).read_bytes())
     monkeypatch.setattr(Repo, "remove", lambda repo, file: (root / file.path).unlink())
-    monkeypatch.setattr(Repo, "push", lambda repo, path: shutil.copy(path, root))
+    monkeypatch.setattr(Repo, "push", lambda repo, path, *options: shutil.copy(path, root))
     monkeypatch.setattr(
         Repo, "push_marker", lambda repo, name, content=b"": (root / name).write_bytes(content)
     )

@@ -19,16 +19,10 @@ NAME = segment(5)
 PGBACKREST = """#!/bin/sh
 config=${1#--config=}
 . "$config"
-queue=${4#--pg1-path=}
-results=$queue/archive/${2#--stanza=}/out
-mkdir -p "$results"
-for status in "$queue"/pg_wal/archive_status/*.ready; do
-    name=$(basename "$status" .ready)
-    [ "$name" != "${HANGS_AT:-}" ] || exec tail -f /dev/null
-    if [ "$name" = "${REJECTS:-}" ]; then touch "$results/$name.error"; continue; fi
-    echo "$2 $name $(cat "$queue/pg_wal/$name")" >> "$config.pushed"
-    touch "$results/$name.ok"
-done
+for path; do name=${path##*/}; done
+[ "$name" != "${HANGS_AT:-}" ] || exec tail -f /dev/null
+[ "$name" != "${REJECTS:-}" ] || exit 45
+echo "$2 $name $(cat "$path")" >> "$config.pushed"
 """
 """Each repository's configuration file is shell code, which may exit or hang."""
 
@@ -77,7 +71,7 @@ def add_waiting(*names):
 
 def pushed():
     await_uploads()
-    return [line.split()[1] for line in (host.CONFIG / "repo1.conf.pushed").read_text().splitlines()]
+    return sorted(line.split()[1] for line in (host.CONFIG / "repo1.conf.pushed").read_text().splitlines())
 
 
 def make_ready(name):
@@ -127,6 +121,15 @@ def test_a_segment_that_was_rejected_among_others_is_kept():
     (host.CONFIG / "repo1.conf").write_text(f"REJECTS={segment(6)}")
     assert run()[0] == 0
     assert run(f"pg_wal/{segment(6)}")[0] == 1
+
+
+@pytest.mark.parametrize(("busy_for", "code"), [(2, 0), (99, 1)])
+def test_a_busy_lock_on_the_repository_server_is_tried_a_few_times(busy_for, code):
+    busy = "echo 'repo1: [LockAcquireError] raised from remote-0'; exit 103"
+    (host.CONFIG / "repo1.conf").write_text(
+        f'echo >> "$config.tries"; [ "$(wc -l < "$config.tries")" -gt {busy_for} ] || {{ {busy}; }}'
+    )
+    assert run()[0] == code
 
 
 def test_a_shutdown_ends_the_upload_of_a_backlog_and_starts_no_other():

@@ -1,16 +1,16 @@
 """A node gives up a WAL segment only when the repositories have the same one."""
 
 import os
+import threading
 from contextlib import nullcontext
 from dataclasses import replace
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from tests.fakes.agent_host import STANZA, configure, data, records_in, segment, write_wal
 
 from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import batches, cluster, host, uploader
+from kbpg.backup.agent import cluster, host, uploader
 from kbpg.backup.agent.repository import Repo
 from kbpg.backup.agent.sources import WalSources
 from kbpg.backup.agent.spool import Spool, ready_files
@@ -113,18 +113,15 @@ def test_only_the_files_of_a_batch_that_were_accepted_leave_the_spool(spool, mon
     for name in (first, rejected, accepted):
         os.utime(write_wal(spool.path("spool", name)), (0, 0))
 
-    def push(repo, path):
+    both_started = threading.Barrier(2, timeout=30)
+
+    def push(repo, path, *options):
         if path.name != first:
+            both_started.wait()
+        if path.name == rejected:
             raise AgentError("the repository is full")
 
-    def push_in_parallel(argv):
-        results = Path(argv[-1]).parent / "archive" / STANZA / "out"
-        results.mkdir(parents=True)
-        (results / f"{rejected}.error").touch()
-        (results / f"{accepted}.ok").touch()
-
     monkeypatch.setattr(Repo, "push", push)
-    monkeypatch.setattr(batches, "run_pgbackrest", push_in_parallel)
     with pytest.raises(AgentError, match="is full"):
         sync(primary=False)
     uploader.clean_spool()

@@ -13,12 +13,12 @@ from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent import cluster, host, replica_backup
 from kbpg.backup.agent.backup_watch import WAIT_OPTION, BackupWatch
 from kbpg.backup.agent.catalog import SOURCE_REPLICA, SeenBackup
-from kbpg.backup.agent.repository import Repo, run_pgbackrest, run_with_progress
+from kbpg.backup.agent.repository import Repo, page_error_options, run_pgbackrest, run_with_progress
 from kbpg.backup.agent.schedule import full_backups_to_keep
 from kbpg.backup.agent.spool import local_history, ready_files
 
 BALLAST, BALLAST_SIZE = "reserved-space", 2 << 20
-"""A file that is emptied to expire a full repository: pgBackRest rewrites its index before it frees anything."""
+"""A file whose space is freed to expire a full repository: pgBackRest rewrites its index before it frees anything."""
 PREDECESSOR = "upgraded-from-"
 """Followed by a system identifier, the name of a file in the archive that `kbpg upgrade finish` writes."""
 Progress = Callable[[str, float], None]
@@ -77,8 +77,9 @@ def _run_backup(
         watch.check()
         progress(watch.phase, percent)
 
-    argv = repo.argv("backup", f"--type={kind}", "--no-expire-auto", WAIT_OPTION, *options, level="detail")
-    run_with_progress(argv, report, cluster.libpq_environment(), watch.read_line)
+    options = [f"--type={kind}", "--no-expire-auto", WAIT_OPTION, *options]
+    with repo.long_command("backup", *options, level="detail") as argv:
+        run_with_progress(argv, report, cluster.libpq_environment(), watch.read_line)
 
 
 def _require_primary() -> cluster.LocalStatus:
@@ -109,11 +110,13 @@ def apply_retention(repo: Repo, before: Sequence[SeenBackup], keep_full: int = 0
     expired = [each.label for each in before if each.started < kept[0]]
     if expired:
         prefix = f"--repo{repo.number}-retention-full"
+        options = [f"{prefix}-type=count", f"{prefix}={count}", *page_error_options()]
         # In a full repository, the next WAL upload would take the space that the ballast frees
         with repo.upload_lock() if ready_files(host.DATA, 5) else nullcontext():
             if ballast := repo.find_archived_files([BALLAST]).get(BALLAST):
-                repo.truncate(ballast)
-            run_pgbackrest(repo.argv("expire", f"{prefix}-type=count", f"{prefix}={count}"), timeout=86400)
+                repo.free_space_of(ballast)
+            with repo.long_command("expire", *options) as argv:
+                run_pgbackrest(argv, timeout=86400)
     until = datetime.now(UTC) if keep_full else oldest
     if any(each.usable and each.earliest_recovery_target <= until for each in before):
         try:

@@ -14,7 +14,7 @@ from kbpg.backup.agent.catalog import SeenBackup
 from kbpg.backup.agent.instance import Instance
 from kbpg.backup.agent.messages import Recovered
 from kbpg.backup.agent.planner import RecoveryPlan
-from kbpg.backup.agent.repository import Repo, repos, run_pgbackrest, run_with_progress
+from kbpg.backup.agent.repository import Repo, page_error_options, repos, run_with_progress
 from kbpg.backup.agent.sources import WalSources
 from kbpg.backup.agent.wal_feeder import WalFeeder
 from kbpg.durable import fsync
@@ -97,10 +97,10 @@ def _restore_files(copy: Instance, repo: Repo, backup: SeenBackup, progress: Pro
         own = tablespaces.storage_path(copy.path, Path(each["destination"]))
         own.mkdir(parents=True, exist_ok=True)
         options.append(f"--tablespace-map={each['oid']}={own}")
-    if backup.error and b"--checksum-page-error" in run_pgbackrest(["pgbackrest", "help", "restore"]):
-        options.append("--no-checksum-page-error")  # 2.60 and later refuse such a backup by default
-    argv = repo.argv("restore", *options, level="detail")
-    run_with_progress(argv, lambda percent: progress("restoring files", percent))
+    if backup.error:
+        options += page_error_options()
+    with repo.long_command("restore", *options, level="detail") as argv:
+        run_with_progress(argv, lambda percent: progress("restoring files", percent))
     copy.clear_recovery_settings()
     host.remove_durably(copy.path / host.ARCHIVE_HOLD_FILE)
 

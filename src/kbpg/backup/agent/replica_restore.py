@@ -186,5 +186,5 @@ def _restore_files(repo: Repo, backup: SeenBackup) -> None:
     options = [f"--pg1-path={host.DATA}", f"--set={backup.label}", "--delta"]
     # Patroni replaces the recovery settings. This one keeps pgBackRest from checking an abandoned timeline
     options += ["--type=standby", "--target-timeline=current"]
-    argv = repo.argv("restore", *options, level="detail")
-    run_with_progress(["nice", f"-n{NICENESS}", *argv], report)
+    with repo.long_command("restore", *options, level="detail") as argv:
+        run_with_progress(["nice", f"-n{NICENESS}", *argv], report)

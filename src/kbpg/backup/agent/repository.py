@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import collections
 import fcntl
+import functools
 import hashlib
 import json
 import os
@@ -21,7 +22,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import cluster, host, parallelism
+from kbpg.backup.agent import cluster, host, parallelism, sftp_relay
 from kbpg.backup.agent.catalog import OTHER_KEY, SeenBackup
 from kbpg.meter import StallTimer
 from kbpg.wait import Poll
@@ -48,6 +49,8 @@ OK, NO_STANZA, NO_BACKUP, UNREADABLE = 0, 1, 2, 99
 """A stanza's status codes in `pgbackrest info`."""
 PROGRESS = re.compile(r"\((?:[^()]*, )?[0-9.]+[KMGT]?i?B, ([0-9.]+)%\)")
 """The percentage done, which pgBackRest logs with each file."""
+OTHER_VERSION = re.compile(r"expected value '(\S+)' for greeting key 'version' but got '(\S+)'")
+"""pgBackRest's protocol requires the same version at both ends."""
 
 
 class PgBackRestError(AgentError):
@@ -63,7 +66,8 @@ class LockBusy(PgBackRestError):
 
 
 def _error_for(code: int, output: str) -> PgBackRestError:
-    return LockBusy(code, output) if code == LOCK_BUSY else PgBackRestError(code, output)
+    is_locked = code == LOCK_BUSY or "[LockAcquireError]" in output  # archive-push has another exit code
+    return LockBusy(code, output) if is_locked else PgBackRestError(code, output)
 
 
 def parse_first_error(output: str) -> str:
@@ -73,7 +77,16 @@ def parse_first_error(output: str) -> str:
     if first is None:
         return " ".join(lines[-2:])
     more = [line for line in lines[first + 1 : first + 3] if "HINT" not in line and " P00 " not in line]
-    return _openssh_fingerprints(" ".join([lines[first].partition("ERROR: ")[2], *more]))
+    return _reword(" ".join([lines[first].partition("ERROR: ")[2], *more]))
+
+
+def _reword(error: str) -> str:
+    if versions := OTHER_VERSION.search(error):
+        return (
+            f"this host runs pgBackRest {versions[1]}, and the server {versions[2]}: "
+            "run kbpg apply-all with the same versions.pgbackrest for both"
+        )
+    return _openssh_fingerprints(error)
 
 
 def _openssh_fingerprints(text: str) -> str:
@@ -94,6 +107,17 @@ def run_pgbackrest(
     """Run pgBackRest once its locks are free, and return its output."""
     attempts = Poll(lock_timeout or LOCK_TIMEOUT, LOCK_INTERVAL)
     return attempts.retry(lambda: _run_once(argv, timeout, env), LockBusy)
+
+
+@functools.cache
+def installed_version() -> tuple[int, ...]:
+    output = run_pgbackrest(["pgbackrest", "version"])
+    return tuple(int(number) for number in re.findall(rb"\d+", output))
+
+
+def page_error_options() -> list[str]:
+    """Since 2.60, restore and expire refuse a backup with corrupt pages. kbpg decides that itself."""
+    return ["--no-checksum-page-error"] if installed_version() >= (2, 60) else []
 
 
 def _run_once(argv: Sequence[str], timeout: float, env: Mapping[str, str] | None) -> bytes:
@@ -230,9 +254,9 @@ class Repo:
 
     def argv(self, action: str, *options: str, level: str = "warn") -> list[str]:
         argv = ["pgbackrest", f"--config={self._config_path}", f"--log-level-console={level}"]
-        if self.stanza:
+        if self.stanza and not action.startswith("repo-"):
             argv.append(f"--stanza={self.stanza}")
-        if action not in ("archive-push", "archive-push:async", "check", "stanza-create", "stop"):
+        if action not in ("archive-push", "check", "stanza-create", "stop"):
             argv.append(f"--repo={self.number}")
         if action in ("backup", "check", "stanza-create", "stanza-delete"):
             settings = host.settings()
@@ -246,6 +270,22 @@ class Repo:
         if action == "restore":
             argv.append(f"--process-max={parallelism.restore_processes()}")
         return [*argv, action, *options]
+
+    @contextmanager
+    def long_command(self, action: str, *options: str, level: str = "warn") -> Iterator[list[str]]:
+        """Yield the `argv` of a command that may run for longer than an SFTP server keeps an idle session."""
+        config = self._config_path.read_text(encoding="utf-8")
+        sftp = dict(re.findall(r"^repo\d+-sftp-(host|host-port)=(.+)$", config, re.MULTILINE))
+        if not sftp:
+            yield self.argv(action, *options, level=level)
+            return
+        with sftp_relay.relay_to((sftp["host"], int(sftp["host-port"]))) as port:
+            relayed = [
+                f"--repo{self.number}-sftp-host={sftp_relay.ADDRESS}",
+                f"--repo{self.number}-sftp-host-port={port}",
+                f"--io-timeout={2 * sftp_relay.RESPONSE_TIMEOUT:.0f}",  # the relay must give up first
+            ]
+            yield self.argv(action, *relayed, *options, level=level)
 
     def _query(self, run: Callable[[str], T]) -> T:
         """Call `run` with an io-timeout that soon reports a repository that is down, yet waits for a slow one."""
@@ -372,13 +412,16 @@ class Repo:
         """Delete a file. pgBackRest 2.55 cannot do that through a repository server."""
         run_pgbackrest(self.argv("repo-rm", PATIENT, file.path))
 
-    def truncate(self, file: ArchivedFile) -> None:
-        """Replace a file with an empty one, which needs no free space."""
-        run_pgbackrest(self.argv("repo-put", PATIENT, "--raw", file.path))
+    def free_space_of(self, file: ArchivedFile) -> None:
+        """Delete or empty a file. Neither needs free space."""
+        if installed_version() >= (2, 60):  # it has no repo-put
+            self.remove(file)
+        else:
+            run_pgbackrest(self.argv("repo-put", PATIENT, "--raw", file.path))
 
-    def push(self, path: Path) -> None:
+    def push(self, path: Path, *options: str) -> None:
         """Archive a file. For WAL, hold `upload_lock`."""
-        run_pgbackrest(self.argv("archive-push", PATIENT, str(path)))
+        run_pgbackrest(self.argv("archive-push", PATIENT, *options, str(path)))
 
     def push_marker(self, name: str, content: bytes = b"") -> None:
         """Store a file of kbpg's own next to the timeline histories; pgBackRest ignores it there."""
@@ -450,7 +493,7 @@ def unreachable_repositories(info: Sequence[Mapping[str, Any]]) -> set[int]:
 def _why_unreadable(stanza: str, repository: Mapping[str, Any]) -> str:
     message = repository["status"]["message"]
     if "unable to load info file" not in message or not re.search("CryptoError|FormatError", message):
-        return " ".join(_openssh_fingerprints(message).split())
+        return " ".join(_reword(message).split())
     if repository.get("cipher") == "none":
         how = "are encrypted, and backup.encrypt is false"
     elif "cipher header invalid" in message:
