@@ -16,6 +16,7 @@ from tests.fakes.fake_docker import listed
 from kbpg.backup.health.queries import RepositorySpaceFact
 from kbpg.backup.resources.repository import StanzasFact
 from kbpg.backup.resources.repository_order import Uploads, UploadsFact
+from kbpg.backup.resources.version import BackupServiceVersionFact, NodeVersionFact
 from kbpg.backup.services.archiver import Archiver, ArchiverFact
 from kbpg.backup.services.backup_state import BackupState, BackupStateFact
 from kbpg.backup.services.pgbackrest import SeenBackup, Stanza, repository_config_digest
@@ -413,6 +414,9 @@ class Scenario:
             MetricsFact: True,
             StanzasFact: {},
             UploadsFact: Uploads(),
+            BackupServiceVersionFact: self.context.inventory.versions.pgbackrest,
+            NodeVersionFact: self.context.inventory.versions.pgbackrest,
+            DiskSizeFact: 100 * GB,
             ImportProgressFact: ImportProgress(0, False, False, None),
             ForeignFileFact: "",
             AnyEntryFact: True,
@@ -496,7 +500,6 @@ class Scenario:
             ),
             self.ask.config.key: {},
             SlotsFact(self.context.superuser_login()).key: NodeSlots({}),
-            DiskSizeFact(self.context.inventory.cluster.base_dir).key: 100 * GB,
             WrittenSecretsFact("").key: None,
         }
         return known[fact.key]

@@ -266,8 +266,9 @@ class Versions(Section):
         "0.8.1", description="pgvector version; the shipped inventory sets a newer one than this default"
     )
     pgbackrest: Release = Field(
-        "2.55.1",
-        description="pgBackRest version, which must be available in the base image's package sources",
+        "2.60.0",
+        description="pgBackRest version: 2.60.0 or 2.55.1; a cluster that already runs another may keep it "
+        "(docs/backup.md)",
     )
     python: PythonRelease = Field(
         "3.12", description="Python version in the Patroni image; quote it, because YAML reads 3.10 as 3.1"

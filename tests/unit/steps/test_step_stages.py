@@ -231,6 +231,7 @@ def test_requirement_stages_of_each_step(cluster: Context) -> None:
     key = [(0, True)] if cluster.inventory.backup else []
     own = [(0, False)] if cluster.inventory.login_roles else []
     existing_backups = [(7, False)] if cluster.inventory.repository_host else []
+    version_on_every_host = existing_backups
     repository_order = [(7, False)] if cluster.inventory.backup else []
     assert required == [
         (0, True),
@@ -240,9 +241,10 @@ def test_requirement_stages_of_each_step(cluster: Context) -> None:
         (0, True),
         (0, False),
         *[(1, False)] * 2,
-        *[(2, False)] * (5 if cluster.inventory.backup else 4),  # the fifth: no interrupted restore
+        *[(2, False)] * (6 if cluster.inventory.backup else 4),  # also restores and pgBackRest's version
         *existing_backups,
         *repository_order,
+        *version_on_every_host,
     ]
 
 
@@ -377,7 +379,7 @@ def test_the_inventorys_packages_are_in_patronis_image_alone() -> None:
         True,
     ]
     assert (
-        b"install -y --no-install-recommends pgbackrest=2.55.1-* ca-certificates zstd jq "
+        b"install -y --no-install-recommends pgbackrest=2.60.0-* ca-certificates zstd jq "
         in patroni_image(more).build_context_tar()
     )
     assert b"jq" not in patroni_image(plain).build_context_tar()

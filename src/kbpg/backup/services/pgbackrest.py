@@ -40,7 +40,8 @@ CONFIG_FILE = "pgbackrest.conf"
 AGENT_LAUNCHER, AGENT_ZIP = "backup.py", "agent.zip"
 """The backup agent's launcher and its code."""
 AGENT_SETTINGS_FILE = "backup.json"
-ARCHIVE_SCRIPTS = ("processes.sh", "push.sh", "archive.sh")
+UPLOAD_SCRIPTS = ("processes.sh", "push.sh")
+ARCHIVE_SCRIPTS = (*UPLOAD_SCRIPTS, "archive.sh")
 """Each is installed before the script that calls it."""
 UPLOAD_LOCKS = tuple(f"repo{number + 1}.lock" for number in range(MAX_REPOSITORIES))
 """Their content must never change: replacing a file would end its lock in the middle of an upload."""
@@ -113,15 +114,16 @@ def render_backup_files(
     )
     found |= dict.fromkeys(UPLOAD_LOCKS[: len(numbers)], b"# Written by kbpg. Locked during uploads.\n")
     found[AGENT_ZIP] = _agent_zip()
-    found |= {
-        name: (templates_directory() / "backup" / name).read_bytes()
-        for name in (AGENT_LAUNCHER, *ARCHIVE_SCRIPTS, "restore.sh")
-    }
+    found |= {name: read_script(name) for name in (AGENT_LAUNCHER, *ARCHIVE_SCRIPTS, "restore.sh")}
     found["archive.env"] = (
         f"REPOSITORIES='{' '.join(map(str, numbers))}'\n"
         f"RESERVE_PERCENT={backup.disk_reserve}\nRESERVE_BYTES={SMALLEST_RESERVE}\n"
     ).encode()
     return found
+
+
+def read_script(name: str) -> bytes:
+    return (templates_directory() / "backup" / name).read_bytes()
 
 
 @functools.cache

@@ -164,6 +164,16 @@ def agent_container_spec(context: Context, name: str, configuration: Sequence[st
     )
 
 
+def upload_script_resources(context: Context) -> list[Resource]:
+    """Return the directories, and the scripts that call pgBackRest for archive.sh, of this or an earlier kbpg."""
+    directory = host_paths(context).backup_config_dir
+    scripts = {name: pgbackrest.read_script(name) for name in pgbackrest.UPLOAD_SCRIPTS}
+    return [
+        Directory(f"{directory}/state", owner=OWNER, mode=0o700),
+        *(_backup_file_resource(directory, name, content) for name, content in scripts.items()),
+    ]
+
+
 def agent_resources(context: Context, host: Host) -> list[Resource]:
     paths, contents = host_paths(context), pgbackrest.render_backup_files(context, host)
     mounts = (f"{paths.patroni_dir}:/etc/patroni:ro", *pgbackrest.repository_mounts(context))
@@ -181,10 +191,10 @@ def agent_resources(context: Context, host: Host) -> list[Resource]:
         )
     unused = (f"repo{number + 1}.conf" for number in range(MAX_REPOSITORIES))
     return [
-        Directory(f"{paths.backup_config_dir}/state", owner=OWNER, mode=0o700),
         *(
             _backup_file_resource(paths.backup_config_dir, name, content)
             for name, content in contents.items()
+            if name not in pgbackrest.UPLOAD_SCRIPTS
         ),
         *(
             File(f"{paths.backup_config_dir}/{name}", b"", secret=True, absent=lambda facts: True)

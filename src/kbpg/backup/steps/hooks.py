@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kbpg.backup.resources.initial_restore import NoInterruptedRestore
+from kbpg.backup.resources.version import InstallableVersion
 from kbpg.backup.services.pgbackrest import repository_mounts
 from kbpg.backup.steps.backup_key import backup_key_requirement
 from kbpg.engine.context import Context
-from kbpg.engine.model import Placed, Stage
+from kbpg.engine.model import CLUSTER, Placed, Stage
 from kbpg.inventory.hosts import Host
 from kbpg.resources.preflight import RequiredPort
 from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, PGBACKREST_SERVER
@@ -27,15 +28,16 @@ def _server_ports(context: Context, host: Host) -> Iterator[RequiredPort]:
         yield RequiredPort(port, "backups from a replica", PGBACKREST, (host.address,), PGBACKREST_BACKUP)
 
 
-def _no_interrupted_restore(context: Context) -> Iterator[Stage]:
+def _node_requirements(context: Context) -> Iterator[Stage]:
     if context.inventory.backup:
         check = Placed(context.inventory.first_db.name, NoInterruptedRestore(context))
         yield Stage(NO_INTERRUPTED_RESTORE, (check,), requirement=True)
+        yield Stage("pgBackRest version", (Placed(CLUSTER, InstallableVersion(context)),), requirement=True)
 
 
 INSTALL = InstallHooks(
     credential_requirements=backup_key_requirement,
     ports=_server_ports,
-    node_requirements=_no_interrupted_restore,
+    node_requirements=_node_requirements,
     node_mounts=repository_mounts,
 )

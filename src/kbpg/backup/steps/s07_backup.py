@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from kbpg.backup.resources.initial_restore import InitialData, RestoredData, source_config_directory
 from kbpg.backup.resources.repository_order import LaggingRepositoriesStay
+from kbpg.backup.resources.version import VersionChangesEverywhere
 from kbpg.backup.services import pgbackrest
 from kbpg.backup.steps import wal_stream
 from kbpg.backup.steps.backup_containers import (
@@ -18,6 +19,7 @@ from kbpg.backup.steps.backup_containers import (
     repositories_reachable_probe,
     repository_server_resources,
     source_client_tls_files,
+    upload_script_resources,
 )
 from kbpg.backup.steps.hooks import NO_INTERRUPTED_RESTORE
 from kbpg.engine.capability import Capabilities
@@ -52,8 +54,17 @@ def stages(context: Context) -> Sequence[Stage]:
         *existing_backup_checks(context, keeper),
         Stage("repository order", (Placed(CLUSTER, order),), requirement=True),
         Stage("image", (Placed(CONTROLLER, Images("backup", [patroni_image(context)], names)),)),
+        # Before the server changes its version: archive_command then takes over from the former agent (ADR 0046)
+        Stage(
+            "upload scripts",
+            tuple(
+                Placed(name, each) for name in context.db_names for each in upload_script_resources(context)
+            ),
+        ),
     ]
     if keeper:
+        everywhere = Placed(CLUSTER, VersionChangesEverywhere(context))
+        found.append(Stage("pgBackRest version on every host", (everywhere,), requirement=True))
         found.append(
             Stage(
                 "repository",

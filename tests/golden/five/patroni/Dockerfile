@@ -79,7 +79,7 @@ COPY --from=python /usr/bin/tini /usr/bin/tini
 COPY --from=python /usr/share/zoneinfo/ /usr/share/zoneinfo/
 # apt downgrades only the packages that it is given, and the client and JIT packages may need the server's version.
 RUN apt-get update \
- && { apt-get --allow-downgrades install -y --no-install-recommends pgbackrest=2.55.1-* ca-certificates zstd \
+ && { apt-get --allow-downgrades install -y --no-install-recommends pgbackrest=2.60.0-* ca-certificates zstd \
       || { apt-cache madison pgbackrest; \
            echo "kbpg-hint: if a pinned version is not listed above, set versions.pgbackrest or build.packages to one that is"; \
            exit 1; }; \

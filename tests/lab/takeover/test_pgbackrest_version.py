@@ -1,0 +1,70 @@
+"""WAL is archived at every point of a change of pgBackRest's version, with a repository on a proxy."""
+
+import pytest
+from tests.lab.backups import REPOSITORY_HOST, BackupCluster, until
+from tests.lab.harness import DB
+from tests.lab.load import writing
+from tests.lab.releases import FORMAT_5, extract_release, running_with
+
+from kbpg.inventory.backup import TESTED_PGBACKREST
+
+pytestmark = [pytest.mark.layout("backup"), pytest.mark.timeout(1100)]
+
+OLD, NEW = "2.55.1", TESTED_PGBACKREST[0]
+
+
+def versions(cluster):
+    """Return those of archive_command, of the backup agents and of the repository server."""
+
+    def running_in(container, hosts):
+        outputs = cluster.everywhere(f"docker exec {container} pgbackrest version", hosts)
+        return " ".join(sorted({text.split()[1] for text in outputs.values()}))
+
+    return (
+        running_in("patroni", DB),
+        running_in("pgbackrest", DB),
+        running_in("pgbackrest", [REPOSITORY_HOST]),
+    )
+
+
+def interrupt_after_the_repository_server(cluster):
+    changes = [each for each in cluster.json("plan", code=3)["changes"] if each["step"].startswith("07")]
+    fixes = 1 + [each["place"] for each in changes].index(REPOSITORY_HOST)
+    cluster.interrupt(f"apply.fix:{fixes + 1}", "step", "07")
+
+
+def test_archiving_survives_interruptions_and_a_failover(bare, tmp_path):
+    """The earlier release's archive_command cannot run the new version at all."""
+    cluster = BackupCluster(bare)
+    cluster.set("build", patch_patroni=False)  # that release has no `auto`
+    extract_release(FORMAT_5, tmp_path)
+    with running_with(tmp_path, cluster, "apply-all") as process:
+        assert process.wait(600) == 0
+    until(lambda: cluster.json("backup", "list")["backups"], 120, "the first backup")
+    (old_backup,) = cluster.backups()
+    table = cluster.create_table(1)
+
+    assert f"pgBackRest changes from {OLD} to {NEW}" in " ".join(cluster.json("plan", code=3)["notes"])
+    assert "on only some hosts" in cluster.fails("apply-all", "--host", REPOSITORY_HOST)
+
+    with writing(cluster):
+        cluster.json("step", "02")
+        assert versions(cluster) == (NEW, OLD, OLD)
+        cluster.archive()
+        cluster.insert(table, 2)
+        cluster.lose_primary()
+        cluster.await_primary()
+        cluster.archive()
+
+        interrupt_after_the_repository_server(cluster)
+        assert versions(cluster) == (NEW, OLD, NEW)
+        cluster.insert(table, 3)
+        cluster.archive(90)
+
+        cluster.apply(timeout=600)
+    assert versions(cluster) == (NEW, NEW, NEW)
+    cluster.archive()
+    assert cluster.json("backup", "list")["gaps"] == []
+    restored = cluster.restore_table(table, "latest")
+    assert (restored["recovered"]["backup"], restored["values"]) == (old_backup, [1, 2, 3])
+    cluster.assert_healthy()
