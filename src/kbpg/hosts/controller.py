@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import secrets
 import shlex
@@ -13,7 +14,7 @@ import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import IO
+from typing import IO, cast
 
 from kbpg.errors import CommandFailed, CommandTimeout, HostError
 from kbpg.hosts import host
@@ -72,9 +73,11 @@ class LocalHost(Writer):
         started = time.monotonic()
         process = self._start_process(argv)
         late = threading.Timer(timeout, _kill_process_group, (process,))
+        late.daemon = True  # a stream that nobody reads to its end must not delay the exit
         try:
             _require_pipe(process.stdin).close()
-            reader = run_in_background(_require_pipe(process.stderr).read)
+            # Unbuffered: a thread that holds the buffer's lock when Python exits would make it abort
+            reader = run_in_background(cast("io.BufferedReader[io.FileIO]", process.stderr).raw.readall)
             late.start()
             while chunk := os.read(_require_pipe(process.stdout).fileno(), _READ_SIZE):
                 yield chunk

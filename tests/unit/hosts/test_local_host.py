@@ -7,6 +7,7 @@ import select
 import socket
 import stat
 import subprocess
+import sys
 import threading
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -201,3 +202,14 @@ def test_open_tcp_accepts_only_loopback_addresses() -> None:
         accepted.join(HANG_TIMEOUT)
     with pytest.raises(HostError, match="only loopback addresses are supported here"):
         host.open_tcp(80, address="192.0.2.1")
+
+
+@pytest.mark.external
+def test_an_abandoned_stream_does_not_keep_kbpg_from_exiting():
+    """As when the only host that receives an image is lost."""
+    program = """
+from kbpg.hosts.controller import LocalHost
+chunks = LocalHost().stream(["yes"], timeout=600)
+next(chunks)
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=30)
