@@ -17,7 +17,7 @@ mkdir -p {DATA}; mke2fs -q -t ext4 /data.img 7G; mount -o loop /data.img {DATA}
 @pytest.fixture
 def mixed(lab):  # noqa: F811
     """A cluster whose primary is the virtual machine."""
-    guest = Guest(snapshots.empty_hosts(lab.directory))
+    guest = Guest(snapshots.empty_hosts(lab.directory).directory)
     try:
         guest.create()
         guest.sh(VOLUMES)

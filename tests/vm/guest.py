@@ -1,12 +1,13 @@
-"""A virtual machine on the lab's network, and a lab in which it replaces one host."""
+"""A virtual machine on a Docker network, and a lab in which it replaces one host."""
 
 import subprocess
 from contextlib import contextmanager
+from ipaddress import IPv4Network
 from pathlib import Path
 
 from tests.lab.harness import Lab
 
-from kbpg.lab.docker import LABEL, NETWORK, PREFIX, ROLE_LABEL, build_image, docker, lab_id
+from kbpg.lab.docker import LABEL, NETWORK, PREFIX, ROLE_LABEL, build_image, docker, inspect, lab_id
 from kbpg.lab.lab import SSH_KEY_FILE
 
 IMAGE = "kbpg-lab-vm"
@@ -19,17 +20,27 @@ BASE = "/opt/keybuzz"
 class Guest:
     """QEMU runs in a container, so `docker kill` is a power cut and `kbpg lab down` removes it."""
 
-    def __init__(self, lab):
-        self.directory = lab.directory
-        self.address = next(iter(lab.addresses.values())).rpartition(".")[0] + ".250"
-        self.known_hosts = lab.directory / "vm_known_hosts"
+    def __init__(self, directory, network=NETWORK):
+        """`directory` has the SSH key."""
+        self.directory, self.network = directory, network
+        subnet = IPv4Network(inspect("network", network)[0]["IPAM"]["Config"][0]["Subnet"])
+        self.address = str(subnet[250])
+        self.known_hosts = directory / "vm_known_hosts"
 
     def create(self):
         context = Path(__file__).parent / "image"
         build_image(context, context / "Dockerfile", IMAGE, network="host")
         labels = [f"--label={LABEL}={lab_id(self.directory)}", f"--label={ROLE_LABEL}=extra"]
         key = (self.directory / f"{SSH_KEY_FILE}.pub").read_text().strip()
-        options = ["--name", CONTAINER, "--network", NETWORK, "--ip", self.address, "--cap-add=NET_ADMIN"]
+        options = [
+            "--name",
+            CONTAINER,
+            "--network",
+            self.network,
+            "--ip",
+            self.address,
+            "--cap-add=NET_ADMIN",
+        ]
         docker(
             "run",
             "--detach",

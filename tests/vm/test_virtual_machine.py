@@ -41,7 +41,7 @@ systemctl enable slow-volume late-address; sync
 
 @pytest.fixture(scope="module")
 def guest(lab):  # noqa: F811
-    machine = Guest(lab)
+    machine = Guest(lab.directory)
     try:
         machine.create()
         machine.sh(SETUP)

@@ -6,7 +6,8 @@ RUN apt-get update \
       dbus e2fsprogs iproute2 kmod linux-image-cloud-amd64 openssh-server procps rust-coreutils systemd-sysv udev ufw zstd
 # The guest has no route out, so its package archive is a directory. It offers one upgrade.
 WORKDIR /srv/debs
-RUN apt-get install -y --download-only --no-install-recommends -o Dir::Cache::archives=/srv/debs apparmor docker.io docker-cli \
+RUN apt-get install -y --download-only --no-install-recommends -o Dir::Cache::archives=/srv/debs \
+      apparmor chrony docker.io docker-cli nftables \
  && mkdir -p /tmp/marker/DEBIAN \
  && for version in 1 2; do \
       printf 'Package: upgrade-marker\nVersion: %s\nArchitecture: all\nMaintainer: none\nDescription: none\n' $version \

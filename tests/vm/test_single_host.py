@@ -1,0 +1,100 @@
+"""A bare server with systemd is prepared for a single-host cluster from the inventory that `kbpg init` writes.
+
+It needs no lab: the guest has a network of its own, without a route out.
+"""
+
+import json
+import socket
+import subprocess
+from contextlib import suppress
+from dataclasses import asdict
+
+import pytest
+import yaml
+from pytest_socket import socket_allow_hosts
+from tests.lab.harness import ENVIRONMENT, KBPG, Lab
+from tests.vm.guest import BOOT_TIMEOUT, Guest
+
+from kbpg.lab.docker import choose_subnet, docker, subnets_in_use
+from kbpg.lab.images import PGVECTOR_VERSION, PYTHON, detect_build_settings, ensure_base_images
+from kbpg.lab.lab import SSH_KEY_FILE, ensure_ssh_key
+
+pytestmark = [pytest.mark.docker, pytest.mark.vm, pytest.mark.ordered, pytest.mark.timeout(3600)]
+
+NETWORK = "kbpg-single-host"
+NAME = "db-1"
+PGBOUNCER, POSTGRESQL = 6432, 5434
+BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
+UNITS = "docker chrony kbpg-firewall kbpg-containers"
+
+
+@pytest.fixture(scope="module")
+def guest(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("single-host")
+    ensure_ssh_key(directory)
+    ensure_base_images(print)
+    docker("network", "create", "--internal", f"--subnet={choose_subnet(None, subnets_in_use())}", NETWORK)
+    machine = Guest(directory, NETWORK)
+    try:
+        machine.create()
+        yield machine
+    finally:
+        machine.remove()
+        docker("network", "rm", NETWORK)
+
+
+def kbpg(guest, *words):
+    argv = [*KBPG, "--json", "--yes", *words]
+    done = subprocess.run(
+        argv, cwd=guest.directory, env=ENVIRONMENT, capture_output=True, text=True, timeout=1800, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return json.loads(done.stdout)
+
+
+def write_inventory(guest):
+    """The firewall is the only change to `prepare`. The rest gives access to the guest and to packages."""
+    kbpg(guest, "init", f"--db={NAME}={guest.address}", "--combined", "--user=root")
+    path = guest.directory / "inventory.yaml"
+    settings = yaml.safe_load(path.read_text())
+    assert settings["prepare"] is None
+    settings["prepare"] = {"firewall": "managed"}
+    settings["ssh"] |= {"key": SSH_KEY_FILE, "known_hosts": guest.known_hosts.name, "connect_timeout": 60}
+    settings["versions"]["pgvector"] = PGVECTOR_VERSION
+    settings["build"] |= asdict(detect_build_settings(guest.directory, PYTHON, print))
+    path.write_text(yaml.safe_dump(settings))
+
+
+def probe(guest, port):
+    """Return whether the firewall lets this machine's packets through, whether or not a service is listening."""
+    socket_allow_hosts([guest.address], allow_unix_socket=True)
+    try:
+        with suppress(ConnectionRefusedError):
+            socket.create_connection((guest.address, port), 10).close()
+    except TimeoutError:
+        return "filtered"
+    return "reachable"
+
+
+def assert_prepared(guest):
+    assert guest.sh(f"systemctl is-active {UNITS}").split() == ["active"] * len(UNITS.split())
+    assert guest.sh("systemctl --failed --no-legend") == ""
+    assert guest.sh("sysctl -n vm.swappiness net.core.somaxconn").split() == ["1", "16384"]
+    assert guest.sh("docker info --format '{{.LiveRestoreEnabled}}'") == "true"
+    assert (probe(guest, PGBOUNCER), probe(guest, POSTGRESQL)) == ("reachable", "filtered")
+
+
+def test_prepare(guest):
+    assert guest.sh("command -v docker; command -v chronyd; command -v nft", check=False) == ""
+    write_inventory(guest)
+    kbpg(guest, "step", "01")
+    assert_prepared(guest)
+
+
+def test_preparation_survives_a_reboot(guest):
+    boot = guest.sh(BOOT_ID)
+    guest.sh("systemctl reboot", check=False)
+    Lab.until(lambda: guest.sh(BOOT_ID, check=False) not in ("", boot), BOOT_TIMEOUT, "a reboot", interval=5)
+    guest.sh("systemctl is-system-running --wait", check=False)
+    assert_prepared(guest)
+    assert set(kbpg(guest, "step", "01")["counts"]) == {"ok"}
