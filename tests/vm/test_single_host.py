@@ -1,4 +1,4 @@
-"""A bare server with systemd is prepared for a single-host cluster from the inventory that `kbpg init` writes.
+"""A bare server with systemd becomes a single-host cluster from the inventory that `kbpg init` writes.
 
 It needs no lab: the guest has a network of its own, without a route out.
 """
@@ -9,6 +9,7 @@ import subprocess
 from contextlib import suppress
 from dataclasses import asdict
 
+import psycopg
 import pytest
 import yaml
 from pytest_socket import socket_allow_hosts
@@ -65,6 +66,24 @@ def write_inventory(guest):
     path.write_text(yaml.safe_dump(settings))
 
 
+def connect(guest):
+    return psycopg.connect(kbpg(guest, "uri", "--show-password")["uri"], autocommit=True, connect_timeout=60)
+
+
+def insert(guest, row):
+    with connect(guest) as connection:
+        connection.execute("create table if not exists vm_rows (n int)")
+        connection.execute("insert into vm_rows values (%s)", (row,))
+
+
+def await_rows(guest, expected):
+    def has_rows():
+        with suppress(psycopg.OperationalError), connect(guest) as connection:
+            return connection.execute("select array_agg(n order by n) from vm_rows").fetchone() == (expected,)
+
+    Lab.until(has_rows, 600, f"the rows {expected}", interval=10)
+
+
 def probe(guest, port):
     """Return whether the firewall lets this machine's packets through, whether or not a service is listening."""
     socket_allow_hosts([guest.address], allow_unix_socket=True)
@@ -98,3 +117,28 @@ def test_preparation_survives_a_reboot(guest):
     guest.sh("systemctl is-system-running --wait", check=False)
     assert_prepared(guest)
     assert set(kbpg(guest, "step", "01")["counts"]) == {"ok"}
+
+
+def test_install(guest):
+    kbpg(guest, "apply-all")
+    insert(guest, 1)
+    Lab.until(lambda: kbpg(guest, "backup", "list")["backups"], 600, "the first backup", interval=20)
+
+
+def test_cluster_survives_a_reboot(guest):
+    boot = guest.sh(BOOT_ID)
+    kbpg(guest, "reboot", "--host", NAME)
+    assert guest.sh(BOOT_ID) != boot
+    await_rows(guest, [1])
+    assert "not properly shut down" not in guest.sh("docker logs patroni 2>&1")
+    assert_prepared(guest)
+    assert kbpg(guest, "plan")["changes"] == []
+
+
+def test_cluster_survives_a_power_loss(guest):
+    insert(guest, 2)
+    with guest.powered_off():
+        pass
+    await_rows(guest, [1, 2])
+    assert_prepared(guest)
+    assert kbpg(guest, "plan")["changes"] == []
