@@ -42,6 +42,7 @@ from kbpg.secret import Secret
 from kbpg.services import pgbouncer, raft, templates
 from kbpg.services.data_directory import DataFact
 from kbpg.services.layout import POOLER_USER, host_paths
+from kbpg.services.machine import DiskFact
 from kbpg.services.running_config import PatroniInUseFact, WrittenSecretsFact
 from kbpg.session import Session, read_context
 from kbpg.steps.images import patroni_image, proxy_images
@@ -399,6 +400,9 @@ def build(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Scenario:
         scenario.hosts[name] = host
         host.answers[PatroniInUseFact] = lambda host, fact: in_use(host)
         host.answers[WrittenSecretsFact] = lambda host, fact: written(host)
+        host.answers[DiskFact] = lambda host, fact: Output(
+            0, f"{fact.path}\n1000000 4096 1000 2000 xfs\nrw\n", ""
+        )
         host.answers[DataFact] = lambda host, fact: Output(
             0, f"{fact.mount}/pgdata\n16\n7123456789\n1700000000\n"
         )

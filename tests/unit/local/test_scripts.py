@@ -244,7 +244,7 @@ def checkout(machine: Machine) -> Machine:
     script.mkdir()
     shutil.copy(COMMON.with_name("test"), script)
     stubs = "make_venv() { :; }; need_docker() { :; }; need_test_programs() { :; }; need_postgresql() { :; }"
-    stubs += "; need_minio() { :; }"
+    stubs += "; need_minio() { :; }; need_etcd() { :; }"
     stubs += "; install_wheel() { :; }"
     (script / "_common.sh").write_text(f"{COMMON.read_text()}\n{stubs}\n")
     (script / "lint").symlink_to("../bin/lint")
