@@ -35,8 +35,9 @@ class StoreProfile:
     drills: tuple[str, ...] = ()
     """The alerts, and the drills and soak events, that apply to this store but not to every one."""
     patches: tuple[str, ...] = ()
+    """The patches to Patroni that it always needs."""
     failsafe_patches: tuple[str, ...] = ()
-    """The patches to Patroni that it always needs, and those for `failsafe_mode` with a short `ttl` (patches.py)."""
+    """Those that it needs if the watchdog would fence a primary before failsafe mode begins."""
 
 
 STORE_PROFILES: Mapping[str, StoreProfile] = {

@@ -73,9 +73,8 @@ def _load_lists(runtime: Runtime, known: ClientCertificates) -> None:
         runtime.host.write(list_fact(context, name).path, content, owner=OWNER, mode=0o600)
     since = runtime.host.run(["date", "+%s.%N"]).stdout.strip()
     pgbouncer.run_console_command(context, runtime.host, "RELOAD")
-    log = runtime.host.run(
-        ["docker", "logs", "--since", since, PGBOUNCER]
-    )  # before 1.25, RELOAD succeeds regardless
+    # Before PgBouncer 1.25, RELOAD succeeds even if the files cannot be loaded
+    log = runtime.host.run(["docker", "logs", "--since", since, PGBOUNCER])
     if "TLS configuration could not be reloaded" in log.stdout + log.stderr:
         raise HostError(runtime.place, "PgBouncer could not reload its TLS files")
     if loaded and loaded.text:
