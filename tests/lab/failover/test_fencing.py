@@ -64,7 +64,8 @@ def test_a_partitioned_primary_stops_before_a_replica_is_promoted(cluster):
         partition(cluster, primary, replicas)
         await_promotion(cluster, replicas)
         load.keep_writing_for(0)
-        await_findings(cluster, {(primary, "raft-isolated")})
+        finding = "etcd-unreachable" if cluster.settings.get("consensus") == "etcd" else "raft-isolated"
+        await_findings(cluster, {(primary, finding)})
         status = cluster.json("status")
         assert (status["status"], status["leader"] in replicas) == ("degraded", True)
 
