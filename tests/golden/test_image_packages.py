@@ -52,7 +52,8 @@ def _remove_images() -> Iterator[None]:
 
 
 def build(spec: ImageSpec) -> list[str]:
-    return build_image(LocalHost(), replace(spec, options=("--network", "none")), print)
+    """Without the cache, because a cached instruction prints no warning."""
+    return build_image(LocalHost(), replace(spec, options=("--network", "none", "--no-cache")), print)
 
 
 def create_base(name: str, script: str) -> None:
