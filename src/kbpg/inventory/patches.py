@@ -7,14 +7,15 @@ from typing import TYPE_CHECKING
 
 from kbpg.inventory.consensus import EARLY_FAILSAFE, RAFT_PATCHES
 from kbpg.inventory.document import version_tuple
-from kbpg.inventory.services import UNPATCHED_MIN_TTL
+from kbpg.inventory.services import UNPATCHED_MIN_TTL, Timers
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
 
 CONNECT_TIMEOUT = "connect-timeout.patch"
 POLL_INTERVAL = "poll-interval.patch"
-FOR_INSTANT = ("short-ttl.patch", CONNECT_TIMEOUT, POLL_INTERVAL, "shutdown-wait.patch")
+SHORT_TTL = "short-ttl.patch"
+FOR_INSTANT = (SHORT_TTL, CONNECT_TIMEOUT, POLL_INTERVAL, "shutdown-wait.patch")
 ALL_FEATURES = (*FOR_INSTANT, *RAFT_PATCHES, *EARLY_FAILSAFE)
 
 THREAD_POOL_SINCE = {(3, 3): (3, 3, 9), (4, 0): (4, 0, 8), (4, 1): (4, 1, 1)}
@@ -31,13 +32,24 @@ def needed_patches(inventory: Inventory) -> frozenset[str]:
     return frozenset({*for_features, *_release_patches(inventory.versions.patroni)})
 
 
+def omitted_patches(inventory: Inventory) -> frozenset[str]:
+    """Return the patches that other settings would need."""
+    return frozenset(ALL_FEATURES) - needed_patches(inventory)
+
+
+def timer_patches(inventory: Inventory, timers: Timers) -> frozenset[str]:
+    """Return the patches that every node must have before the cluster gets these timers."""
+    found = {SHORT_TTL} if timers.ttl < UNPATCHED_MIN_TTL else set()
+    if _watchdog_precedes_failsafe_mode(inventory, timers):
+        found.update(inventory.store_profile.failsafe_patches)
+    return frozenset(found if inventory.build.patch_patroni else ())
+
+
 def _feature_patches(inventory: Inventory) -> Iterator[str]:
-    store = inventory.store_profile
-    yield from store.patches
+    yield from inventory.store_profile.patches
+    yield from timer_patches(inventory, inventory.timers)
     if inventory.timers.ttl < UNPATCHED_MIN_TTL:
         yield from FOR_INSTANT
-    if _watchdog_precedes_failsafe_mode(inventory):
-        yield from store.failsafe_patches
 
 
 def _release_patches(version: str) -> list[str]:
@@ -49,9 +61,8 @@ def _release_patches(version: str) -> list[str]:
     return ["rest-idle-timeout.patch"]
 
 
-def _watchdog_precedes_failsafe_mode(inventory: Inventory) -> bool:
+def _watchdog_precedes_failsafe_mode(inventory: Inventory, timers: Timers) -> bool:
     """If etcd hangs, Patroni spends one `retry_timeout` on its request, and one more on the list of members."""
-    timers = inventory.timers
     failsafe_mode_begins = timers.loop_wait + 2 * timers.retry_timeout
     watchdog_fences = timers.ttl - timers.retry_timeout - 1  # `Timers.limit` in node/watchdog.py
     has_both = inventory.cluster.failsafe_mode and inventory.has_failover

@@ -14,12 +14,13 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import Change, Impact, Requirement, Resource, Runtime, State, Undo, Value, Want
 from kbpg.errors import NotConverged
+from kbpg.inventory.patches import SHORT_TTL, timer_patches
 from kbpg.inventory.prediction import Fault, predict_recovery_time
 from kbpg.inventory.services import UNPATCHED_MIN_TTL
 from kbpg.inventory.site import SITE_KEY, SITE_SLOT
 from kbpg.resources.extensions import preloaded_libraries, require_safe_preload_change
 from kbpg.services import patroni, postgres
-from kbpg.services.docker import DB_CONTAINERS, LABEL_SMALLEST_TTL
+from kbpg.services.docker import DB_CONTAINERS, LABEL_OMITTED_PATCHES, LABEL_SMALLEST_TTL
 from kbpg.services.hooks import ServiceHooks
 from kbpg.services.layout import PATRONI, host_paths
 from kbpg.services.machine import DiskSizeFact, Hardware, HardwareFact, minimum_hardware, smallest_disk_size
@@ -181,7 +182,8 @@ class SameRaftPassword(Requirement):
 
 PARAMETER_PREFIX = "postgresql.parameters."
 """Prefix of PostgreSQL parameters in the flattened configuration."""
-TIMERS = ("ttl", "loop_wait", "retry_timeout")
+TIMERS = {"ttl": 30, "loop_wait": 10, "retry_timeout": 10}
+"""With Patroni's own defaults."""
 """Patroni's timers that must be consistent with each other."""
 RELOAD_MARGIN = 5.0
 """Seconds, on top of two Patroni loops, for a new configuration to take effect on every node."""
@@ -228,10 +230,12 @@ def desired_configuration(
 def _must_defer_timer_change(context: Context, present: Mapping[str, Any]) -> bool:
     """Return whether changing the timers must wait for a run without `--host`.
 
-    The excluded hosts may have an older image, whose Patroni raises a lower `ttl` to `SMALLEST_TTL`.
+    The excluded hosts may have an image without a patch that the new timers need.
     """
-    before = int(present.get("ttl") or 30)  # Patroni's own default
-    return bool(context.db_names_outside_limit) and context.inventory.timers.ttl < UNPATCHED_MIN_TTL <= before
+    inventory = context.inventory
+    current = {name: int(present.get(name) or default) for name, default in TIMERS.items()}
+    before = timer_patches(inventory, inventory.timers.model_copy(update=current))
+    return bool(context.db_names_outside_limit and timer_patches(inventory, inventory.timers) - before)
 
 
 def _memory_for_postgresql(context: Context, hardware: Hardware) -> int:
@@ -353,8 +357,7 @@ class DynamicConfig(Resource):
             self._context, self._current_config(facts)
         ):
             later = "Patroni's timers are left unchanged until a run without --host"
-            ttl = self._context.inventory.timers.ttl
-            missed.append(f"{later}: a ttl of {ttl} s needs kbpg's image on every node")
+            missed.append(f"{later}: they need a patched image on every node")
         return [*missed, *self._describe_unapplied_parameters(facts)]
 
     def _describe_unapplied_parameters(self, facts: Facts) -> list[str]:
@@ -488,24 +491,27 @@ def _is_primary(facts: Facts, node: NodeFact, host: str) -> bool:
     return status is not None and status.is_primary
 
 
-class ShortTtlSupported(Requirement):
-    """The node's Patroni supports a `ttl` below `SMALLEST_TTL`, according to a label of its image."""
+class TimersSupported(Requirement):
+    """The node's Patroni has the patches that the timers need, according to the labels of its image."""
 
     id = "patroni:ttl"
     facts = (DB_CONTAINERS,)
 
     def __init__(self, context: Context) -> None:
-        self._ttl = context.inventory.timers.ttl
+        self._needed = timer_patches(context.inventory, context.inventory.timers)
 
     def problem(self, facts: Facts) -> list[str]:
-        """Read the container's label, which it inherits from its image."""
+        """Read the container's labels, which it inherits from its image."""
         labels = (facts.get(DB_CONTAINERS).get(PATRONI) or {}).get("Config", {}).get("Labels") or {}
-        if int(labels.get(LABEL_SMALLEST_TTL, UNPATCHED_MIN_TTL)) <= self._ttl:
+        omitted = set(labels.get(LABEL_OMITTED_PATCHES, "").split())
+        if int(labels.get(LABEL_SMALLEST_TTL, UNPATCHED_MIN_TTL)) >= UNPATCHED_MIN_TTL:
+            omitted.add(SHORT_TTL)
+        missing = sorted(self._needed & omitted)
+        if not missing:
             return []
         return [
-            f"the running Patroni image needs a ttl of at least {UNPATCHED_MIN_TTL} s, but {self._ttl} s is "
-            "configured",
-            "hint: run kbpg apply-all to replace the image, then repeat this command",
+            f"these timers need {' and '.join(missing)}, which the running Patroni image lacks",
+            "hint: edit the inventory, and run kbpg apply-all to replace the image",
         ]
 
 

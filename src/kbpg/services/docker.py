@@ -40,6 +40,8 @@ LABEL_REVISION = "kbpg.revision"
 """Image label: the `build.revision` that it was built with."""
 LABEL_SMALLEST_TTL = "kbpg.smallest-ttl"
 """Label of the Patroni image: the smallest `ttl` that its Patroni accepts, in seconds."""
+LABEL_OMITTED_PATCHES = "kbpg.omitted-patches"
+"""Label of the Patroni image, with `patch_patroni: auto`: the patches that it lacks, separated by spaces."""
 LABEL_SPEC = "kbpg.spec"
 """Container label: the digest of the options it was started with."""
 

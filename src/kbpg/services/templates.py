@@ -20,7 +20,7 @@ from kbpg.hosts.trust import OLD_SUFFIX
 from kbpg.inventory import access_rules
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.extensions import extension_packages
-from kbpg.inventory.patches import needed_patches
+from kbpg.inventory.patches import needed_patches, omitted_patches
 from kbpg.inventory.pooler_processes import (
     clients_per_process,
     pooler_processes,
@@ -208,6 +208,7 @@ def _jinja_environment() -> Environment:
         drill_database=DRILL_DATABASE,
         extension_packages=extension_packages,
         needed_patches=needed_patches,
+        omitted_patches=omitted_patches,
         login_wait=proxy_limits.login_wait,
         longest_timeout=proxy_limits.LONGEST_TIMEOUT,
         maintenance_connections=postgres.maintenance_connections,

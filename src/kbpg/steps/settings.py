@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from kbpg.engine.context import Context
 from kbpg.engine.model import Stage, Step, on_each
-from kbpg.inventory.services import UNPATCHED_MIN_TTL
-from kbpg.resources.patroni import ShortTtlSupported
+from kbpg.inventory.patches import timer_patches
+from kbpg.resources.patroni import TimersSupported
 from kbpg.steps import s02_patroni
 
 # --- Selecting stages by title ---
@@ -39,9 +39,9 @@ prevents from starting gets the corrected one."""
 def settings_stages(context: Context) -> Sequence[Stage]:
     """Return the stages for an existing cluster. Its images are not rebuilt, so they must support the timers."""
     needed = select_stages(s02_patroni.stages(context), SETTINGS_STAGE_TITLES)
-    if context.inventory.timers.ttl >= UNPATCHED_MIN_TTL:
+    if not timer_patches(context.inventory, context.inventory.timers):
         return needed
-    taken = on_each(context.db_names, ShortTtlSupported(context))
+    taken = on_each(context.db_names, TimersSupported(context))
     return [Stage("timers", taken, requirement=True), *needed]
 
 

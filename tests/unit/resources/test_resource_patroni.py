@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import itertools
 import json
+import shlex
 import subprocess
 from base64 import b64decode
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -36,7 +37,7 @@ from kbpg.resources.patroni import (
     DynamicConfig,
     PendingRestart,
     PrimarySettings,
-    ShortTtlSupported,
+    TimersSupported,
     build_config_patch,
     desired_configuration,
     flatten_config,
@@ -278,9 +279,42 @@ def test_short_ttl_waits_for_a_run_without_limit(before: int, changes: bool) -> 
 )
 def test_short_ttl_support_is_read_from_the_image_label(labels: dict[str, str] | None, taken: bool) -> None:
     found = {"db-1": {DB_CONTAINERS.key: {"patroni": {"Config": {"Labels": labels}}}}}
-    short = compare(Placed("db-1", ShortTtlSupported(context("failover: instant\n"))), knowing(found, "db-1"))
+    short = compare(Placed("db-1", TimersSupported(context("failover: instant\n"))), knowing(found, "db-1"))
     assert (short.change is None) is taken
-    assert taken or "run kbpg apply-all to replace the image, then" in short.lines[-1]
+    assert taken or "run kbpg apply-all to replace the image" in short.lines[-1]
+
+
+def with_failsafe_mode(preset):
+    settings = f"consensus: etcd\nbuild: {{patch_patroni: auto}}\nfailover: {preset}\n"
+    return context(settings, cluster="name: kb, failsafe_mode: true")
+
+
+@pytest.mark.parametrize(
+    ("built_for", "preset", "supported"),
+    [
+        ("fast", "balanced", False),
+        ("fast", "instant", False),
+        ("balanced", "instant", False),
+        ("balanced", "tolerant", True),
+        ("instant", "balanced", True),
+        ("balanced", "fast", True),
+    ],
+)
+def test_timers_are_refused_if_the_image_lacks_their_patch(built_for, preset, supported):
+    built = with_failsafe_mode(built_for).inventory
+    lines = render("patroni/Dockerfile.j2", inventory=built).splitlines()
+    labels = dict(shlex.split(line)[1].split("=") for line in lines if line.startswith("LABEL "))
+    found = {"db-1": {DB_CONTAINERS.key: {"patroni": {"Config": {"Labels": labels}}}}}
+    requirement = TimersSupported(with_failsafe_mode(preset))
+    assert (compare(Placed("db-1", requirement), knowing(found, "db-1")).change is None) is supported
+
+
+def test_timers_that_need_the_failsafe_patch_wait_for_a_run_without_limit():
+    limited = with_failsafe_mode("balanced").limited_to(LIMITED.scope.selected)
+    fast = {"ttl": 20, "loop_wait": 2, "retry_timeout": 5, "failsafe_mode": True}
+    lines = without_db_1(right() | fast, limited).lines
+    assert any(line.startswith("Patroni's timers are left unchanged") for line in lines)
+    assert not any(line.startswith("ttl:") for line in lines)
 
 
 def test_image_label_and_patch_match_the_minimum_ttl() -> None:
