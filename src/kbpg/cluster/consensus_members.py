@@ -33,8 +33,7 @@ def read_consensus(runtime: Runtime) -> Consensus:
 def read_consensus_and_disks(runtime: Runtime) -> Consensus:
     """Like `read_consensus`, but a member's full disk counts as its `log_failure`."""
     context = runtime.context
-    store = consensus_store(context)
-    queries = [fact for fact in (store.status_fact(), store.disk_fact()) if fact]
+    queries = consensus_store(context).status_and_disk_facts()
     return consensus_state(runtime.refresh_facts(dict.fromkeys(context.topology.voters, queries)), context)
 
 

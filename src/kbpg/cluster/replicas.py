@@ -13,7 +13,7 @@ from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact, merge_facts
 from kbpg.engine.model import Runtime
 from kbpg.errors import Refused, UsageError
 from kbpg.hosts.host import Output
-from kbpg.services.consensus import member_status_fact
+from kbpg.services.consensus import consensus_state, consensus_store, member_status_fact
 from kbpg.services.data_directory import DataFact, Ownership, check_data_ownership, ownership_record_path
 from kbpg.services.files import FileFact
 from kbpg.services.haproxy import SHOW_SERVERS_STATE, parse_server_state_column
@@ -496,7 +496,8 @@ class ReplicaInspector:
 
     def read_state(self, runtime: Runtime) -> ReplicaState:
         names, host = self._context.db_names, self._host
-        everywhere: tuple[Fact[object], ...] = (self.node, self.member, self._self, self._room)
+        member_facts = consensus_store(self._context).status_and_disk_facts()
+        everywhere: tuple[Fact[object], ...] = (self.node, *member_facts, self._self, self._room)
         wanted: dict[str, tuple[Fact[object], ...]] = dict.fromkeys(names, everywhere)
         facts = runtime.refresh_facts({**wanted, host: (*everywhere, self._data, self._record)})
         nodes = {name: facts.get_or_none(self.node, name) for name in names}
@@ -538,8 +539,7 @@ class ReplicaInspector:
 
     def member_statuses(self, runtime: Runtime) -> dict[str, ConsensusMember]:
         """Return the status of the members that responded to the last `read_state`."""
-        found = {name: runtime.facts.get_or_none(self.member, name) for name in self._context.db_names}
-        return {name: status for name, status in found.items() if status}
+        return dict(consensus_state(runtime.facts, self._context).responding_members)
 
     def _can_connect_to_primary(self, runtime: Runtime, leader: str) -> bool:
         address = str(self._context.inventory.host(leader).address)

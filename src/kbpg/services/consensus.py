@@ -91,6 +91,10 @@ class ConsensusStore(ABC):
     def disk_fact(self) -> DiskFact | None:
         return DiskFact(self.data_directory) if self.data_directory else None
 
+    def status_and_disk_facts(self) -> tuple[Fact[object], ...]:
+        """Return the queries that tell whether a member counts toward the quorum."""
+        return tuple(fact for fact in (self.status_fact(), self.disk_fact()) if fact)
+
     def find_disk_fault(self, facts: Facts, host: str) -> str | None:
         """Return None also if `disk_fact` is unknown."""
         fact = self.disk_fact()

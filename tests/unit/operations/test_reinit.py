@@ -31,10 +31,12 @@ from kbpg.operations.reinit import (
     restart_patroni,
     start_container,
 )
+from kbpg.services.consensus import consensus_store
 from kbpg.services.data_directory import DataState
 from kbpg.services.docker import DB_CONTAINERS, ContainersFact
 from kbpg.services.files import FileState
 from kbpg.services.layout import host_paths
+from kbpg.services.machine import Disk
 from kbpg.services.node_work import Activity, NodeWork, NodeWorkFact, Process
 from kbpg.services.patroni import CLONING_STATE, NodeStatus, StreamingReplica
 from kbpg.services.quorum import ConsensusMember
@@ -339,6 +341,15 @@ def test_replica_that_does_not_start_streaming_is_reported_with_its_log(cluster:
 def test_primary_is_not_restarted(cluster: Cluster) -> None:
     cluster.leader, cluster.answers = "db-2", True
     with pytest.raises(Refused, match="switch over first"):
+        restart_patroni(cluster.runtime(), "db-2")
+    assert cluster.did() == []
+
+
+def test_a_replica_is_not_restarted_while_another_voter_has_a_full_disk(cluster, monkeypatch):
+    usual, disk = cluster.seen, consensus_store(CONTEXT).disk_fact()
+    full = {"db-3": {disk.key: Disk(disk.path, free=0)}}
+    monkeypatch.setattr(cluster, "seen", lambda name: usual(name) | full.get(name, {}))
+    with pytest.raises(Refused, match="would lose its quorum without db-2"):
         restart_patroni(cluster.runtime(), "db-2")
     assert cluster.did() == []
 

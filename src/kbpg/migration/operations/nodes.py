@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from kbpg.cluster.consensus_members import read_consensus_and_disks
 from kbpg.cluster.patroni_change import patch_dynamic_config, require_quorum
 from kbpg.engine.context import Context
 from kbpg.engine.model import CONTROLLER, Placed, Runtime, Stage, Step
@@ -218,8 +219,9 @@ def require_quorum_without(runtime: Runtime, name: str) -> None:
     primary = await_primary(runtime)
     if runtime.context.inventory.topology.is_replica_only(name):
         return
+    require_quorum(runtime)
     for _ in runtime.poll(20.0):
-        members = require_quorum(runtime).responding_members
+        members = read_consensus_and_disks(runtime).responding_members
         status = members.get(primary)
         if status and status.keeps_quorum_without(member_addresses(runtime.context)[name], members.values()):
             return
