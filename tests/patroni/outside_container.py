@@ -5,6 +5,7 @@ import os
 import time
 from contextlib import suppress
 from pathlib import Path
+from socketserver import StreamRequestHandler
 
 HERE = Path.cwd()
 
@@ -66,6 +67,13 @@ def leave_out(name):
     Hook.install = lambda hook: hook.name == name or install(hook)
     if name == "clock":
         launch.TIMED_MODULES = ()
+    if name == "Nagle":
+        hooks.RestApiHandler.setup = set_up_with_nagle
+
+
+def set_up_with_nagle(handler):
+    handler.disable_nagle_algorithm = False
+    StreamRequestHandler.setup(handler)
 
 
 if __name__ == "__main__":

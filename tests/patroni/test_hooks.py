@@ -3,12 +3,14 @@
 A scenario returns whether the cluster has behaved as kbpg promises.
 """
 
+import http.client
 import json
 import os
 import ssl
 import tempfile
 import time
 import urllib.request
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -23,6 +25,8 @@ from kbpg.node.rewind import MARKER, POINT_OF_NO_RETURN
 HEALTH_CHECK = {"Kbpg-Check": "1"}
 PROMOTED = "promoted self to leader"
 STARTED = "starting as a secondary"
+DELAYED_ACK = 0.035
+"""Seconds: just below the 40 ms for which Linux delays an ACK."""
 
 
 @pytest.fixture(scope="module")
@@ -186,6 +190,19 @@ def metrics_are_added_and_connections_kept(cluster):
     return is_kept and "kbpg_node_stall_seconds" in node.request("/metrics").text
 
 
+def a_response_does_not_wait_for_an_ack(cluster):
+    """Without the hook, the kernel delays each body. So only the quickest response counts, and load does not."""
+    node = cluster.primary()
+    durations = []
+    with closing(http.client.HTTPConnection("127.0.0.1", node.port, timeout=30)) as connection:
+        for _ in range(100):
+            began = time.monotonic()
+            connection.request("GET", "/primary", headers=HEALTH_CHECK)
+            connection.getresponse().read()
+            durations.append(time.monotonic() - began)
+    return min(durations[50:]) < DELAYED_ACK  # a new connection is acknowledged at once
+
+
 def the_rest_api_outlives_an_error(cluster):
     node = cluster.primary()
     node.request("/fail_rest_loop")
@@ -230,13 +247,14 @@ SCENARIOS = {
     "Postgresql.start": a_restart_does_not_start_partly_rewound_data,
     "RestApiHandler.get_postgresql_status": a_lock_does_not_delay_the_health_check,
     "RestApiHandler.write_response": metrics_are_added_and_connections_kept,
+    "Nagle": a_response_does_not_wait_for_an_ack,
     "RestApiServer.serve_forever": the_rest_api_outlives_an_error,
     "RestApiServer.process_request_thread": a_new_ca_is_trusted_without_a_new_certificate,
 }
 
 
 def test_each_default_hook_has_a_scenario():
-    assert SCENARIOS.keys() - {"clock"} == {hook.name for hook in DEFAULT_HOOKS}
+    assert SCENARIOS.keys() - {"clock", "Nagle"} == {hook.name for hook in DEFAULT_HOOKS}
 
 
 @pytest.mark.parametrize("installed", [True, False], ids=["with", "without"])
