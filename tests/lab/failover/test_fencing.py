@@ -137,8 +137,14 @@ def test_failsafe_mode_begins_before_the_watchdog_fences_the_primary(cluster):
     def in_failsafe_mode():
         return cluster.rest(primary).get("failsafe_mode_is_active")
 
+    def has_recorded_both_standbys():
+        """The primary is fenced if etcd hangs while Patroni writes this list (docs/etcd.md)."""
+        members = cluster.rest(primary, "/cluster")["members"]
+        return [each["role"] for each in members].count("quorum_standby") == 2
+
     with no_client_errors(cluster) as load:
         for _ in range(3):
+            cluster.until(has_recorded_both_standbys, 3 * TTL, "the list of synchronous standbys")
             cluster.everywhere("pkill -STOP -x etcd", DB)
             print(f"failsafe mode after {cluster.until(in_failsafe_mode, 3 * TTL, 'failsafe mode'):.1f} s")
             load.keep_writing_for(TTL / 2)
