@@ -93,7 +93,10 @@ def test_queries_on_replicas_finish_during_a_bulk_write(cluster, write_uris):
 
 def test_a_lagging_replica_takes_no_new_reads_and_finishes_its_queries(cluster):
     _, lagging, current = primary_and_replicas(cluster)
-    proxy, address = PROXIES[0], cluster.addresses[lagging]
+    proxy = PROXIES[0]
+    address = cluster.one(proxy, 5433, SERVER)  # `balance: source` keeps this machine on one replica
+    if address != cluster.addresses[lagging]:
+        lagging, current = current, lagging
 
     def pooled_servers():
         """Hold several server connections at once, so that the pool has some on each replica."""
@@ -107,8 +110,7 @@ def test_a_lagging_replica_takes_no_new_reads_and_finishes_its_queries(cluster):
 
     cluster.until(lambda: address in pooled_servers(), 70, "the pool reads from both replicas")
     with ExitStack() as stack:
-        direct = [stack.enter_context(cluster.connect(proxy, 5433)) for _ in range(4)]
-        session = next(each for each in direct if ask(each, SERVER) == address)
+        session = stack.enter_context(cluster.connect(proxy, 5433))
         stack.callback(cluster.sh, lagging, startup_process("CONT"))
         make_lag(cluster, lagging)
         cluster.until(lambda: pooled_servers() == {cluster.addresses[current]}, 15, "pooled reads leave it")
