@@ -1,6 +1,5 @@
 """Who can connect, where each port leads, and `kbpg reconnect`."""
 
-from contextlib import ExitStack
 
 import psycopg
 import pytest
@@ -81,6 +80,8 @@ def test_reads_avoid_lagging_replicas_and_stay_read_only_on_the_primary(cluster)
     primary = cluster.leader()
     first, second = (host for host in DB if host != primary)
     await_reads_from(cluster, first, second)
+    if cluster.one(PROXY, 5433, "select host(inet_server_addr())") != cluster.addresses[first]:
+        first, second = second, first
     make_lag(cluster, first)
     await_reads_from(cluster, second)
     make_lag(cluster, second)
@@ -100,13 +101,13 @@ def test_reads_avoid_lagging_replicas_and_stay_read_only_on_the_primary(cluster)
 
 
 def await_reads_from(lab, *hosts):
-    def servers(proxy):
+    """With `balance: source`, one of these serves all connections of this machine."""
+
+    def server(proxy):
         try:
-            with ExitStack() as stack:
-                sessions = [stack.enter_context(lab.connect(proxy, 5433)) for _ in range(4)]
-                return {ask(each, "select host(inet_server_addr())") for each in sessions}
+            return lab.one(proxy, 5433, "select host(inet_server_addr())")
         except psycopg.OperationalError:
-            return set()
+            return None
 
     expected = {lab.addresses[host] for host in hosts}
-    lab.until(lambda: all(servers(proxy) == expected for proxy in PROXIES), 30, f"reads go to {hosts}")
+    lab.until(lambda: all(server(proxy) in expected for proxy in PROXIES), 30, f"reads go to {hosts}")
