@@ -9,7 +9,7 @@ from kbpg.engine.facts import Fact, Facts, FactsByHost, SqlFact
 from kbpg.engine.model import CLUSTER
 from kbpg.health.late_answers import LateAnswers, timed_out_queries
 from kbpg.health.query_threads import QueryBatch
-from kbpg.health.slowness import Patience
+from kbpg.health.slowness import Patience, find_slow_hosts
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
 from kbpg.services.haproxy import HaproxyFact
@@ -35,6 +35,8 @@ RETRY_DELAY = 2.0
 RETRY_TIMEOUT = 10.0
 """Seconds allowed for that retry: twice libpq's connection timeout (`sql.CONNECT_TIMEOUT`). Only PostgreSQL and its
 Patroni are queried, so that a slow server is not reported as unresponsive."""
+SLOW_HOST_MIN_TIMEOUT = 6.0
+"""Seconds for each request of that retry if a host is known to be slow. A peer's probe must not fail for that."""
 
 
 def query_hosts(
@@ -82,6 +84,8 @@ def query_hosts(
                 retries.setdefault(name, []).append(fact)
     if retries:
         time.sleep(RETRY_DELAY)
+        if find_slow_hosts(seen, readers):
+            readers = {name: each.with_min_timeout(SLOW_HOST_MIN_TIMEOUT) for name, each in readers.items()}
         again = QueryBatch()
         again.start_queries(readers, retries)
         newer = again.collect_results(time.monotonic() + RETRY_TIMEOUT, RETRY_TIMEOUT)

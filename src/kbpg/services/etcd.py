@@ -193,7 +193,8 @@ class EtcdFact(MemberFact):
         return f"etcd:status:{self.prefix}"
 
     def fetch(self, reader: Reader) -> ConsensusMember:
-        with connect(reader, self.port, patroni_user(self.password), self.password, TIMEOUT) as client:
+        timeout = max(TIMEOUT, reader.min_timeout)
+        with connect(reader, self.port, patroni_user(self.password), self.password, timeout) as client:
             for _ in Poll(RECONNECT_GRACE if self.settling is None else self.settling, POLL_INTERVAL):
                 status = parse_status(client.query("maintenance/status"), client.members())
                 status = replace(status, partners=self._probe_partners(reader, list(status.partners)))
@@ -214,9 +215,8 @@ class EtcdFact(MemberFact):
             return replace(status, log_failure=BEHIND if "timed out" in error.reason else "")
 
     def _probe_partners(self, reader: Reader, partners: Sequence[str]) -> dict[str, bool]:
-        reaches = partial(
-            reaches_peer, reader, PEER_TIMEOUT if self.settling is None else DISPLAY_PEER_TIMEOUT
-        )
+        timeout = PEER_TIMEOUT if self.settling is None else DISPLAY_PEER_TIMEOUT
+        reaches = partial(reaches_peer, reader, max(timeout, reader.min_timeout))
         with ThreadPoolExecutor(len(partners) or 1) as pool:
             return dict(zip(partners, pool.map(reaches, partners), strict=True))
 

@@ -1,5 +1,7 @@
 """Many databases with default pools. Half of them share one role, and the others have one each."""
 
+import json
+
 from tests.lab.commands import passwords
 from tests.lab.crowd import Account, undisturbed_crowd
 
@@ -39,7 +41,11 @@ def test_200_databases_survive_a_switchover(bare):
 
     run(bare, "status")
     run(bare, "plan")  # also scrapes every exporter
-    assert "not checked" not in run(bare, "diagnose")
+    diagnosis = json.loads(bare.kbpg("diagnose", "--json", timeout=900).out)
+    print(f"kbpg diagnose: {diagnosis['seconds']:.0f} s")
+    problems = {each["id"] for each in diagnosis["findings"] if each["severity"] != "notice"}
+    assert problems <= {"host-slow"}, diagnosis  # which depends on this machine
+    assert "not checked:" not in json.dumps(diagnosis)
 
 
 def test_max_connections_is_lowered_without_client_errors(bare):

@@ -25,8 +25,11 @@ from kbpg.hosts.connect import _log_in_or_retry
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import is_timeout
 from kbpg.inventory.hosts import Ssh
+from kbpg.secret import Secret
 from kbpg.services.connectivity import ConnectivityFact
+from kbpg.services.etcd import EtcdFact
 from kbpg.services.patroni import NodeFact
+from kbpg.services.quorum import ConsensusMember
 
 NEVER = 1e9
 
@@ -107,6 +110,21 @@ def test_waiting_ends_although_answers_keep_arriving(clock: Clock) -> None:
     assert found
     assert found.describe().endswith(" s: after 8, after 16, after 24, after 32; not checked: after 60")
     assert clock.now == pytest.approx(DIAGNOSIS_PATIENCE.limit, abs=0.5)
+
+
+class PeerProbes(EtcdFact):
+    def fetch(self, reader: Reader) -> ConsensusMember:
+        partners = self._probe_partners(reader, sorted({"db-1", "db-2"} - {reader.name}))
+        return ConsensusMember("db-1", True, 1, 1, 0, partners, reader.name)
+
+
+@pytest.mark.parametrize(("seconds", "connected"), [(8, True), (1, False)], ids=["slow host", "prompt host"])
+def test_etcd_peers_get_more_time_if_a_host_is_slow(monkeypatch, clock, seconds, connected):
+    monkeypatch.setattr("kbpg.services.etcd.reaches_peer", lambda reader, timeout, peer: timeout > 3)
+    member = PeerProbes(port=2379, password=Secret("password"), prefix="/service/")
+    queries = {"db-1": [member], "db-2": [member, Delayed("other", seconds, clock)]}
+    facts = query_hosts({name: Host(name) for name in queries}, queries, late=DIAGNOSIS_PATIENCE)
+    assert facts.get(member, "db-1").partners == {"db-2": connected}
 
 
 @pytest.mark.parametrize(("seconds", "kind"), [(0, NotKnown), (6, FactTimeout)])
