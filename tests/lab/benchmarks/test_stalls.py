@@ -50,6 +50,7 @@ def test_writes_resume_within_35_seconds(cluster, store, fault):
     assert max(map(max, results)) < 35
 
 
+@pytest.mark.layout("raft")  # the limit needs the optional patches
 def test_switchover(cluster):
     waits = []
     with no_client_errors(cluster, clients=4) as load:
