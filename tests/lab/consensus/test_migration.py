@@ -20,7 +20,8 @@ def test_interrupted_migrations(cluster):
     with writing(cluster) as load:
         interrupt_migration(cluster, "etcd", "start-node:2")
         patches = cluster.everywhere(f"docker exec {RAFT_VOTER} ls /usr/local/share/kbpg; true", DB)
-        assert sum("raft-resent-entries.patch" in each for each in patches.values()) == 2
+        (of_first_node,) = filter(None, patches.values())  # the second node's voter has not started yet
+        assert "raft-resent-entries.patch" in of_first_node
         assert "consensus-migration" in cluster.findings()
         finish_migration(cluster, "etcd")
         assert load.seen().errors == ()
