@@ -1,6 +1,5 @@
 """Who can connect, where each port leads, and `kbpg reconnect`."""
 
-
 import psycopg
 import pytest
 from tests.lab.commands import ask, run
