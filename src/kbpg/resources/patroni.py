@@ -183,8 +183,7 @@ class SameRaftPassword(Requirement):
 PARAMETER_PREFIX = "postgresql.parameters."
 """Prefix of PostgreSQL parameters in the flattened configuration."""
 TIMERS = {"ttl": 30, "loop_wait": 10, "retry_timeout": 10}
-"""With Patroni's own defaults."""
-"""Patroni's timers that must be consistent with each other."""
+"""Patroni's timers that must be consistent with each other, and its own defaults for them."""
 RELOAD_MARGIN = 5.0
 """Seconds, on top of two Patroni loops, for a new configuration to take effect on every node."""
 
