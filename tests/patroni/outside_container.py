@@ -1,7 +1,10 @@
 """Run node.zip in the current directory, which takes the place of the container's paths and its PID namespace."""
 
+import ctypes
 import json
 import os
+import resource
+import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -62,6 +65,17 @@ def fail_rest_loop(handler):
     handler.write_response(200, "armed")
 
 
+def hold_gil(handler):
+    """Act as a thread that gets no CPU time on a busy host. Respond with the other threads' wake-ups per second."""
+    sleep_with_gil = ctypes.PyDLL(None).sleep
+    print("holding the GIL", flush=True)
+    began = time.monotonic()
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw
+    sleep_with_gil(3)
+    wakeups = resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw - before
+    handler.write_response(200, json.dumps(wakeups / (time.monotonic() - began)))
+
+
 def leave_out(name):
     install = Hook.install
     Hook.install = lambda hook: hook.name == name or install(hook)
@@ -69,6 +83,8 @@ def leave_out(name):
         launch.TIMED_MODULES = ()
     if name == "Nagle":
         hooks.RestApiHandler.setup = set_up_with_nagle
+    if name == "switch interval":
+        main.SWITCH_INTERVAL = sys.getswitchinterval()
 
 
 def set_up_with_nagle(handler):
@@ -92,5 +108,6 @@ if __name__ == "__main__":
     hooks.ENDPOINTS["do_GET_replaced_methods"] = list_replaced_methods
     hooks.ENDPOINTS["do_GET_step_clock_back"] = step_clock_back
     hooks.ENDPOINTS["do_GET_fail_rest_loop"] = fail_rest_loop
+    hooks.ENDPOINTS["do_GET_hold_gil"] = hold_gil
     leave_out(os.environ["WITHOUT_HOOK"])
     main.main()

@@ -6,11 +6,13 @@ A scenario returns whether the cluster has behaved as kbpg promises.
 import http.client
 import json
 import os
+import socket
 import ssl
 import tempfile
 import time
 import urllib.request
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -27,6 +29,9 @@ PROMOTED = "promoted self to leader"
 STARTED = "starting as a secondary"
 DELAYED_ACK = 0.035
 """Seconds: just below the 40 ms for which Linux delays an ACK."""
+IDLE_CONNECTIONS = 50
+MAX_WAKEUPS = 40
+"""Per second and waiting thread. kbpg's switch interval causes 10, and Python's 200."""
 
 
 @pytest.fixture(scope="module")
@@ -203,6 +208,19 @@ def a_response_does_not_wait_for_an_ack(cluster):
     return min(durations[50:]) < DELAYED_ACK  # a new connection is acknowledged at once
 
 
+def threads_of_closed_connections_wait_idly(cluster):
+    node = cluster.node("a")
+    node.configuration["restapi"]["thread_pool_size"] = 2 * IDLE_CONNECTIONS
+    node.start().wait_for_primary()
+    with ThreadPoolExecutor() as pool, ExitStack() as connections:
+        for _ in range(IDLE_CONNECTIONS):
+            connections.enter_context(socket.create_connection(("127.0.0.1", node.port)))
+            node.request("/liveness")  # by then, that connection has its thread
+        wakeups = pool.submit(node.read, "/hold_gil")
+        node.first_logged("holding the GIL")
+    return wakeups.result() / IDLE_CONNECTIONS < MAX_WAKEUPS
+
+
 def the_rest_api_outlives_an_error(cluster):
     node = cluster.primary()
     node.request("/fail_rest_loop")
@@ -248,13 +266,14 @@ SCENARIOS = {
     "RestApiHandler.get_postgresql_status": a_lock_does_not_delay_the_health_check,
     "RestApiHandler.write_response": metrics_are_added_and_connections_kept,
     "Nagle": a_response_does_not_wait_for_an_ack,
+    "switch interval": threads_of_closed_connections_wait_idly,
     "RestApiServer.serve_forever": the_rest_api_outlives_an_error,
     "RestApiServer.process_request_thread": a_new_ca_is_trusted_without_a_new_certificate,
 }
 
 
 def test_each_default_hook_has_a_scenario():
-    assert SCENARIOS.keys() - {"clock", "Nagle"} == {hook.name for hook in DEFAULT_HOOKS}
+    assert SCENARIOS.keys() - {"clock", "Nagle", "switch interval"} == {hook.name for hook in DEFAULT_HOOKS}
 
 
 @pytest.mark.parametrize("installed", [True, False], ids=["with", "without"])
