@@ -135,7 +135,8 @@ def diverge(cluster):
     new.stop()
     former.query("create table diverged ()")
     former.stop()
-    new.start().wait_for_primary()
+    # Until the new primary has published its role, Patroni would start the other node before rewinding it
+    new.start().first_logged("no action. I am (b), the leader with the lock")
     return former, new
 
 
