@@ -16,6 +16,17 @@ def insert(cluster, host, rows):
     psql(cluster, host, "set synchronous_commit = local;" + "insert into split default values;" * rows)
 
 
+def promote_without_patroni(cluster, host):
+    """Even a paused Patroni restarts a node as a replica if a cycle finds it in recovery without standby.signal."""
+    pg_ctl = "docker exec patroni pg_ctl"
+    cluster.sh(host, f"{pg_ctl} stop")
+    cluster.until(lambda: cluster.rest(host)["state"] == "stopped", 30, "Patroni notices the shutdown")
+    cluster.sh(host, "pkill -STOP -x patroni")
+    cluster.sh(host, f"{pg_ctl} start --log /dev/null && {pg_ctl} promote")
+    cluster.sh(host, "pkill -CONT -x patroni")
+    cluster.until(lambda: cluster.rest(host)["role"] == "primary", 30, "Patroni notices the promotion")
+
+
 def rows_in_directory(cluster, host, path):
     cluster.sh(host, f"rm -f {path}/postmaster.pid")  # another process may have that PID now
     inside = f"/var/lib/postgresql/data/{path.rpartition('/')[2]}"
@@ -29,7 +40,7 @@ def test_the_remedy_keeps_the_primary_that_has_written_more_on_the_older_timelin
     abandoned = cluster.rest(keep)["timeline"] + 1
     psql(cluster, keep, "create table split ()")
     cluster.json("pause")
-    psql(cluster, other, "select pg_promote()")
+    promote_without_patroni(cluster, other)
     insert(cluster, keep, 50)
     insert(cluster, other, 3)
     psql(cluster, other, "select pg_switch_wal()")
