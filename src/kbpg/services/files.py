@@ -28,7 +28,7 @@ def batch_stat_script(paths: Sequence[str], options: str, then: Sequence[str]) -
     """
     quoted = " ".join(map(shlex.quote, paths))
     prepare = (
-        "LC_ALL=C; "  # loading a locale is a large part of the CPU time of `cat`
+        "LC_ALL=C; "  # loading a locale is a large part of the CPU time of a short process
         f"set --; seen=; for p in {quoted}; do "
         'if [ -e "$p" ]; then set -- "$@" "$p"; seen=${seen}1; else seen=${seen}0; fi; done; '
         f'n=$#; [ $n -gt 0 ] && found=$(stat {options} -- "$@" 2>/dev/null) && '
@@ -80,12 +80,9 @@ class FileFact(ShellFact[FileState | None]):
 
     @property
     def _content_script(self) -> str:
-        path = shlex.quote(self.path)
-        return (
-            f"{{ printf %s '{SECRET_DIGEST_KEY}'; cat {path}; }} | sha256sum"
-            if self.secret
-            else f"cat {path}"
-        )
+        """sed prints the same bytes as cat, and starts four times as fast as the cat of Rust coreutils."""
+        content = f"sed '' {shlex.quote(self.path)}"
+        return f"{{ printf %s '{SECRET_DIGEST_KEY}'; {content}; }} | sha256sum" if self.secret else content
 
     @staticmethod
     def together(questions: Sequence[FileFact]) -> CombinedQueries:
