@@ -34,6 +34,7 @@ from kbpg.engine.model import ABSENT, CLUSTER, CONTROLLER, Resource
 from kbpg.errors import HostError
 from kbpg.health.collect import snapshot_queries
 from kbpg.health.diagnose import Diagnosis, run_checks
+from kbpg.health.follow_up import follow_up_queries
 from kbpg.health.incident_queries import DiskContentsFact
 from kbpg.health.queries import (
     DiskUsage,
@@ -207,6 +208,10 @@ class Scenario:
                 self.answers.setdefault(host, {})[fact.key] = self._answer(host, fact)
         self.settle(self.context)
 
+    def answer_follow_up_queries(self) -> None:
+        for host, facts in follow_up_queries(self.context, self.snapshot().facts).items():
+            self.answers[host] |= {fact.key: self._answer(host, fact) for fact in facts}
+
     def settle(self, wanted: Context) -> None:
         """Give every host the state that the steps desire for this context."""
         self.context = wanted
@@ -346,6 +351,7 @@ class Scenario:
                 host.name, FileFact(ownership_record_path(self.context.inventory.cluster.base_dir)), None
             )
             self.container(host.name, "patroni")["Config"]["Labels"] = {}
+        self.answer_follow_up_queries()
 
     # --- looking -------------------------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ from kbpg.cluster.assessment.queries import PostgresFact
 from kbpg.cluster.catalog import DATABASES_QUERY
 from kbpg.cluster.unlogged import UNLOGGED_QUERY
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Condition, Fact, Facts, FactsByHost, FactStore, NotKnown, ShellFact
+from kbpg.engine.facts import Condition, Fact, FactsByHost, NotKnown, ShellFact
 from kbpg.engine.model import Placed, Step
 from kbpg.health import incident_queries
 from kbpg.health.status_hooks import StatusHooks
@@ -18,7 +18,6 @@ from kbpg.hosts.host import Output
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import read_only_database_name
 from kbpg.resources import container
-from kbpg.resources.adoption import AdoptionCheck
 from kbpg.resources.collations import COLLATIONS_QUERY
 from kbpg.resources.databases import VECTOR_DISTANCE_QUERY, extensions_fact
 from kbpg.resources.live_restore import DaemonFileFact
@@ -431,7 +430,6 @@ def build_diagnosis_queries(context: Context, items: StepResources) -> FactsByHo
         found[name] += [
             fact for hooks in context.capabilities.hooks(StatusHooks) for fact in hooks.facts(context)
         ]
-        found[name] += AdoptionCheck(context, Facts(FactStore(), name)).required_facts()
         found[name] += [RAFT_REBUILD_STATE.fact(context), ask.config, ask.roles, ask.extensions]
         found[name].append(BranchFact(context.superuser_login()))
         found[name] += [
