@@ -251,7 +251,7 @@ def test_batched_reads_match_single_reads(tmp_path: Path) -> None:
     for fact in facts:
         found, wanted = together[fact.key], alone[fact.key]
         assert (found.status, found.stdout) == (wanted.status, wanted.stdout), fact
-    assert {found.status for found in together.values()} == {0, 1, 44}
+    assert {found.status for found in together.values()} == {0, 4, 44}
 
 
 @pytest.mark.external
