@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 
-from kbpg.engine.facts import Fact, Facts, FactsByHost, FactStore, NoAnswer, NotChecked
+from kbpg.engine.facts import Fact, Facts, FactsByHost, FactStore, NoAnswer, NotChecked, ShellFact, SqlFact
 from kbpg.engine.model import CLUSTER
 from kbpg.health.query_threads import QueryBatch, result_or_error
-from kbpg.health.slowness import Patience, Slowness, SlownessFact, describe_queries
+from kbpg.health.slowness import Patience, Slowness, SlownessFact, describe_queries, expected_script_seconds
 from kbpg.hosts.host import Reader
 from kbpg.wait import Poll
 
@@ -99,13 +99,19 @@ class LateAnswers:
     def _record_slowness(
         self, host: str, overdue: Sequence[Fact[object]], unchecked: Sequence[Fact[object]]
     ) -> None:
-        late = describe_queries(fact for fact in overdue if not self._facts.get_error(fact, host))
+        answered = [fact for fact in overdue if not self._facts.get_error(fact, host)]
+        late = describe_queries(answered)
         seconds = self._last_answer_time(host) - self._started
         if login_seconds := self._readers[host].late_login_seconds:
             late = ("the SSH login", *late)
             seconds += login_seconds
         if late or unchecked:
-            slowness = Slowness(seconds, late, describe_queries(unchecked))
+            is_expected = (
+                not (login_seconds or unchecked)
+                and all(isinstance(fact, ShellFact | SqlFact) for fact in answered)
+                and seconds <= expected_script_seconds(self._first.queries_of(host))
+            )
+            slowness = Slowness(seconds, late, describe_queries(unchecked), is_expected)
             self._knowledge.put(host, {SlownessFact().key: slowness})
 
 

@@ -65,6 +65,9 @@ class QueryBatch:
         """Return the results without waiting; unfinished queries count as timed out."""
         return self.collect_results(time.monotonic(), 0.0)
 
+    def queries_of(self, host: str) -> list[Fact[object]]:
+        return [fact for job in self._jobs if job.host == host for fact in job.facts]
+
     def is_running(self, host: str, fact: Fact[object]) -> bool:
         return any(job.host == host and fact.key in job.fact_keys and job.is_alive() for job in self._jobs)
 
@@ -90,7 +93,7 @@ class _QueryThread(threading.Thread):
         super().__init__(daemon=True)
         self.host, self._slot = host, slot
         self._readers = {name: reader for name, reader in readers.items() if name == host}
-        self._facts, self._knowledge, self._done = facts, FactStore(), False
+        self.facts, self._knowledge, self._done = facts, FactStore(), False
         self.fact_keys, self._deciding = {fact.key for fact in facts}, deciding
         self._error: BaseException | None = None
         self.answered_at: float | None = None
@@ -101,9 +104,9 @@ class _QueryThread(threading.Thread):
                 other.join(DECISION_TIMEOUT)
                 self._knowledge.put(self.host, other.get_results(DECISION_TIMEOUT))
             with self._slot:
-                gather(self._readers, self._knowledge, {self.host: self._facts})
+                gather(self._readers, self._knowledge, {self.host: self.facts})
             results = Facts(self._knowledge, self.host)
-            if not all(isinstance(results.get_error(fact, self.host), NoAnswer) for fact in self._facts):
+            if not all(isinstance(results.get_error(fact, self.host), NoAnswer) for fact in self.facts):
                 self.answered_at = time.monotonic()
             self._done = True
         except BaseException as error:  # noqa: BLE001 - re-raised when the results are collected
@@ -114,10 +117,10 @@ class _QueryThread(threading.Thread):
         if self._error:
             raise self._error
         if not self._done:
-            return {fact.key: FactTimeout(f"no response within {deadline:g} s") for fact in self._facts}
+            return {fact.key: FactTimeout(f"no response within {deadline:g} s") for fact in self.facts}
         seen = Facts(self._knowledge, self.host)
         return {
-            fact.key: result_or_error(seen, fact) for fact in self._facts if seen.was_queried(fact, self.host)
+            fact.key: result_or_error(seen, fact) for fact in self.facts if seen.was_queried(fact, self.host)
         }
 
 

@@ -23,6 +23,10 @@ DIAGNOSIS_PATIENCE = Patience(silence=15.0, limit=45.0)
 STATUS_PATIENCE = Patience(silence=5.0, limit=15.0)
 """Shorter, because `status` reads little, and is used during failovers."""
 
+SECONDS_PER_SHELL_QUERY = 0.08
+"""How long a healthy host may take for its scripts, which grow with the installed services. Its SQL sessions have a
+low priority too, and compete with them. Measured with 0.4 cores per host and Rust coreutils: up to 0.06 s."""
+
 
 @dataclass(frozen=True)
 class Slowness:
@@ -31,6 +35,8 @@ class Slowness:
     seconds: float
     late: tuple[str, ...] = ()
     unchecked: tuple[str, ...] = ()
+    is_expected: bool = False
+    """Only scripts and SQL were late, and the length of the scripts explains that."""
 
     def describe(self) -> str:
         parts = [f"answered late, within {self.seconds:.0f} s: {', '.join(self.late)}"] if self.late else []
@@ -46,6 +52,11 @@ class SlownessFact(Fact[Slowness]):
 def find_slow_hosts(facts: Facts, hosts: Iterable[str]) -> dict[str, Slowness]:
     fact = SlownessFact()
     return {name: facts.get(fact, name) for name in hosts if facts.was_queried(fact, name)}
+
+
+def expected_script_seconds(facts: Iterable[Fact[object]]) -> float:
+    """Return how long a healthy host may take for the shell queries among `facts`."""
+    return SECONDS_PER_SHELL_QUERY * len({fact.key for fact in facts if isinstance(fact, ShellFact)})
 
 
 def describe_queries(facts: Iterable[Fact[object]]) -> tuple[str, ...]:

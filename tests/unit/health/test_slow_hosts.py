@@ -22,12 +22,13 @@ from kbpg.health.port_timeouts import confirm_connect_timeouts
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE, Slowness, SlownessFact, find_slow_hosts
 from kbpg.health.status import build_status, status_queries
 from kbpg.hosts.connect import _log_in_or_retry
-from kbpg.hosts.host import Reader
+from kbpg.hosts.host import Output, Reader
 from kbpg.hosts.sql import is_timeout
 from kbpg.inventory.hosts import Ssh
 from kbpg.secret import Secret
 from kbpg.services.connectivity import ConnectivityFact
 from kbpg.services.etcd import EtcdFact
+from kbpg.services.files import NOT_FOUND_STATUS, FileFact
 from kbpg.services.patroni import NodeFact
 from kbpg.services.quorum import ConsensusMember
 
@@ -110,6 +111,34 @@ def test_waiting_ends_although_answers_keep_arriving(clock: Clock) -> None:
     assert found
     assert found.describe().endswith(" s: after 8, after 16, after 24, after 32; not checked: after 60")
     assert clock.now == pytest.approx(DIAGNOSIS_PATIENCE.limit, abs=0.5)
+
+
+@pytest.mark.parametrize(
+    ("shell_queries", "script_seconds", "other_seconds", "login_seconds", "is_reported"),
+    [
+        pytest.param(130, 8, 1, 0, False, id="long script"),
+        pytest.param(130, 12, 1, 0, True, id="slow long script"),
+        pytest.param(80, 8, 1, 0, True, id="slow short script"),
+        pytest.param(130, 8, 6, 0, True, id="slow service"),
+        pytest.param(200, 8, 1, 5, True, id="slow login"),
+    ],
+)
+def test_scripts_get_time_for_each_of_their_queries(
+    clock, shell_queries, script_seconds, other_seconds, login_seconds, is_reported
+):
+    class BusyHost(Host):
+        def read(self, queries, **_):
+            clock.block(script_seconds)
+            return {each.key: Output(NOT_FOUND_STATUS, "") for each in queries}
+
+    host = BusyHost("db-1")
+    host.late_login_seconds = login_seconds
+    files = [FileFact(f"/file{number}") for number in range(shell_queries)]
+    facts = query(*files, Delayed("service", other_seconds, clock), host=host)
+
+    scenario = Scenario()
+    scenario.answers["db-1"][SlownessFact().key] = slowness(facts)
+    assert faults(scenario) == ({("db-1", "host-slow")} if is_reported else set())
 
 
 class PeerProbes(EtcdFact):

@@ -361,6 +361,8 @@ def check_host_unreachable(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_host_slow(snapshot: Snapshot) -> Iterable[Observation]:
     for name, slowness in snapshot.slow_hosts.items():
+        if slowness.is_expected:
+            continue
         yield Observation(name, slowness.describe(), remedy=snapshot.format_ssh_command(name, "vmstat 1 5"))
 
 
