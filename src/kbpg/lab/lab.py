@@ -315,10 +315,19 @@ def down(directory: Path, *, report: Report = _ignore_progress) -> None:
     if containers:
         report(f"removing {len(containers)} hosts")
         docker("rm", "--force", "--volumes", *containers, timeout=SHUTDOWN_SECONDS + 60)
-    networks = docker("network", "ls", "--quiet", "--filter", ours).split()
-    if networks:
-        docker("network", "rm", *networks)
     remove_inventory_and_credentials(directory)
+    for network in docker("network", "ls", "--quiet", "--filter", ours).split():
+        _remove_network(network, report)
+
+
+def _remove_network(network: str, report: Report) -> None:
+    """Docker can miscount a network's endpoints until it is restarted (moby issue 42119). `up` reuses the network."""
+    try:
+        docker("network", "rm", network)
+    except DockerError:
+        if any(each["Containers"] for each in inspect("network", network)):
+            raise
+        report(f"Docker could not remove the empty network {NETWORK}: restart Docker, and run this again")
 
 
 def status(directory: Path) -> LabStatus:
