@@ -106,6 +106,7 @@ def assert_prepared(guest):
 def test_prepare(guest):
     assert guest.sh("command -v docker; command -v chronyd; command -v nft", check=False) == ""
     write_inventory(guest)
+    kbpg(guest, "step", "00")
     kbpg(guest, "step", "01")
     assert_prepared(guest)
 
