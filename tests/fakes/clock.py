@@ -45,7 +45,10 @@ class Clock:
 
         def wake() -> None:
             self._blocked.pop(thread).set()
-            self.settle(thread)
+            finishing = thread
+            while finishing in self._parents and finishing is not threading.current_thread():
+                self.settle(finishing)
+                finishing = self._parents[finishing]  # it may have waited for this worker
 
         self.after(seconds, wake)
         self._blocked[thread] = woken
