@@ -34,7 +34,6 @@ from kbpg.engine.model import ABSENT, CLUSTER, CONTROLLER, Resource
 from kbpg.errors import HostError
 from kbpg.health.collect import snapshot_queries
 from kbpg.health.diagnose import Diagnosis, run_checks
-from kbpg.health.follow_up import follow_up_queries
 from kbpg.health.incident_queries import DiskContentsFact
 from kbpg.health.queries import (
     DiskUsage,
@@ -53,6 +52,7 @@ from kbpg.history.services.collector import CollectorStatusFact
 from kbpg.inventory import load
 from kbpg.migration.services.progress import ImportProgress, ImportProgressFact
 from kbpg.monitoring.steps.exporter_containers import MetricsFact
+from kbpg.resources.adoption import AdoptionCheck
 from kbpg.resources.connection_budget import DirectClientsFact
 from kbpg.resources.container import Container, ContainerSpec, LoadedConfiguration, MemoryCgroupFact
 from kbpg.resources.files import DataDirectory, DataDirectoryFact, Directory, DirectoryFact, File, ListingFact
@@ -208,9 +208,11 @@ class Scenario:
                 self.answers.setdefault(host, {})[fact.key] = self._answer(host, fact)
         self.settle(self.context)
 
-    def answer_follow_up_queries(self) -> None:
-        for host, facts in follow_up_queries(self.context, self.snapshot().facts).items():
-            self.answers[host] |= {fact.key: self._answer(host, fact) for fact in facts}
+    def answer_adoption_queries(self) -> None:
+        """A diagnosis adds these if a cluster record is missing."""
+        for fact in AdoptionCheck(self.context, self._facts()).required_facts():
+            for host in self.context.db_names:
+                self.answers[host].setdefault(fact.key, self._answer(host, fact))
 
     def settle(self, wanted: Context) -> None:
         """Give every host the state that the steps desire for this context."""
@@ -351,7 +353,7 @@ class Scenario:
                 host.name, FileFact(ownership_record_path(self.context.inventory.cluster.base_dir)), None
             )
             self.container(host.name, "patroni")["Config"]["Labels"] = {}
-        self.answer_follow_up_queries()
+        self.answer_adoption_queries()
 
     # --- looking -------------------------------------------------------------------------------------
 

@@ -47,7 +47,9 @@ GARBAGE: tuple[Any, ...] = (
 
 @pytest.fixture(scope="module")
 def healthy() -> Scenario:
-    return Scenario()
+    scenario = Scenario()
+    scenario.answer_adoption_queries()
+    return scenario
 
 
 def test_unresponsive_hosts_are_reported_as_unreachable(healthy: Scenario) -> None:
