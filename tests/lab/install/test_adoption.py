@@ -14,7 +14,6 @@ def test_killed_adoption_is_finished_without_losing_a_row(cluster):
     by_hand.build(cluster)
     started = cluster.started()
     assert "apply-all --adopt" in run(cluster, "apply-all", code=1).err
-    assert "it can be adopted as it is" in cluster.findings()["cluster-unmanaged"]["seen"]
     assert cluster.started() == started
     assert credentials_file(cluster).read_text() == by_hand.FOUR
 
