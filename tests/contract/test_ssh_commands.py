@@ -499,6 +499,24 @@ def test_stream_eof_from_a_lost_connection_is_reported_as_connection_loss(
     assert lost.reason == "the SSH connection was lost"
 
 
+def test_a_reset_while_a_session_is_opened_is_a_connection_loss(new_sshd):
+    """The kernel resets a connection that is closed with unread data."""
+    with connect("db-1", "127.0.0.1", new_sshd.settings, accept_new=True) as host:
+        session = new_sshd.session()
+        packetizer = host._link.transport.packetizer
+        write_all = packetizer.write_all
+
+        def write_to_a_dying_server(data):
+            packetizer.write_all = write_all
+            os.kill(session, signal.SIGSTOP)
+            write_all(data)
+            os.kill(session, signal.SIGKILL)
+
+        packetizer.write_all = write_to_a_dying_server
+        with pytest.raises(ConnectionLost):
+            host.run(["true"])
+
+
 def test_connection_loss_during_send_does_not_raise(new_sshd: Sshd) -> None:
     with connect("db-1", "127.0.0.1", new_sshd.settings, accept_new=True) as host:
         transport: Any = host._link.transport

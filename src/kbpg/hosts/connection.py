@@ -220,6 +220,13 @@ class SshTransport(paramiko.Transport):
         """
         return self.is_active() and not self.packetizer.ended
 
+    def open_channel(self, *arguments: Any, **options: Any) -> Any:
+        """Raises `paramiko.SSHException` also if the connection is reset meanwhile, as by a host that reboots."""
+        try:
+            return super().open_channel(*arguments, **options)
+        except OSError as error:
+            raise paramiko.SSHException(str(error)) from error
+
     def unresponsive_seconds(self) -> float:
         """Return the seconds since the unanswered keepalive was sent, or 0 if there is none."""
         since = self.packetizer.waiting_since
