@@ -165,6 +165,19 @@ def test_a_fault_fails_its_check(fault: Break, failed: str, words: str) -> None:
     assert words in "\n".join((result.summary, *result.evidence))
 
 
+@pytest.mark.parametrize(
+    ("version", "summary"),
+    [
+        ("16rc1 (Debian 16~rc1-1)", "3 nodes, PostgreSQL 16, one system identifier"),
+        ("17beta2", "db-2: PostgreSQL 17beta2, expected 16"),
+    ],
+)
+def test_a_prerelease_has_a_major_version(version, summary):
+    cluster = scenario()
+    cluster.change("db-2", cluster.ask.postgres, version=version)
+    assert results(cluster)["nodes"].summary == summary
+
+
 def test_replica_that_is_down_does_not_fail_the_primary_check() -> None:
     broken = scenario()
     broken.stop("db-3", "patroni")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -54,7 +55,7 @@ def check_postgresql_nodes(subject: AcceptanceSubject) -> CheckVerdict:
         systems.add(system)
         role = "replica" if postgres.read_only else "primary"
         evidence.append(f"{name}: PostgreSQL {version}, {role}, system identifier {system}")
-        if int(str(version).split(".")[0]) != want:
+        if not re.match(rf"{want}(\D|$)", version):  # such as 16.4 or 19rc1
             problems.append(f"{name}: PostgreSQL {version}, expected {want}")
     if len(systems) > 1:
         problems.append(f"{len(systems)} different system identifiers")
