@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from kbpg.cluster.assessment.problem import Problem
+from kbpg.cluster.assessment.promises import Verification
 from kbpg.cluster.assessment.verdict import Assessment
 from kbpg.engine.capability import HookKind, Hooks
 from kbpg.engine.context import Context
@@ -36,6 +37,8 @@ class StatusHooks(Hooks):
     """What `section` also needs from the primary, given the results of `facts`."""
     site_role: Callable[[Runtime], SiteRole | None] = lambda runtime: None
     """If it has paired the cluster with another, its role according to the connected hosts."""
+    verifications: Callable[[Context, Facts], Iterable[Verification]] = lambda context, facts: ()
+    """Its part of the promises, from results that the hosts have stored. A pure function, like `problems`."""
 
 
 def with_capability_problems(assessment: Assessment, context: Context, facts: Facts) -> Assessment:
