@@ -8,13 +8,14 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 from tests.contract.conftest import Sshd
 from tests.fakes.waiting import HANG_TIMEOUT, until
 
-from kbpg.engine.lock import HostLocks
+from kbpg.engine.lock import HostLocks, LockTaken
 from kbpg.errors import HostError, LockHeld, LockLost
 from kbpg.hosts.host import journaled_change
 from kbpg.hosts.ssh import SshHost, connect
@@ -104,7 +105,12 @@ def test_lock_files_are_accessible_only_to_their_owner(
 ) -> None:
     with HostLocks.acquire([hosts[0]], who="a", doing="b", directory=str(tmp_path)):
         modes = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.glob("kbpg.*")}
-    assert modes == {"kbpg.lock": 0o600, "kbpg.commands.lock": 0o600, "kbpg.holder": 0o644}
+    assert modes == {
+        "kbpg.lock": 0o600,
+        "kbpg.commands.lock": 0o600,
+        "kbpg.yielding.lock": 0o600,
+        "kbpg.holder": 0o644,
+    }
 
 
 def test_missing_lock_directory_is_an_error(hosts: tuple[SshHost, SshHost], tmp_path: Path) -> None:
@@ -203,3 +209,45 @@ def test_a_lost_lock_stops_the_next_command(hosts: tuple[SshHost, SshHost], tmp_
         ):
             pytest.fail("it was sent")
     assert not hosts[0].has_lost_lock()
+
+
+def lock(host, directory, doing, **more):
+    return HostLocks.acquire([host], who="root", doing=doing, directory=str(directory), patience=0, **more)
+
+
+def await_yielding(directory, answer):
+    until(lambda: (directory / "kbpg.holder").read_text().endswith(f"yields {answer}\n"))
+
+
+def test_only_an_urgent_command_takes_a_yielded_lock_and_ignores_its_commands(hosts, tmp_path):
+    first, second = hosts
+    warnings = []
+    with lock(first, tmp_path, "reboot") as locks, ExitStack() as waiting:
+        waiting.enter_context(locks.yielding())
+        apt = first.start_background(
+            ["sh", "-c", "echo started; cat"], shown="apt", marker="start", timeout=HANG_TIMEOUT, guarded=True
+        )
+        await_yielding(tmp_path, "yes")
+        assert "locked by root (reboot)" in refusal(second, tmp_path).message
+        for doing in ("failover", "reinit"):
+            with lock(second, tmp_path, doing, urgent=True, warn=warnings.append):
+                second.run(["true"])
+        assert [text.partition(";")[0] for text in warnings] == ["took the lock from root (reboot)"]
+        assert "still running" in refusal(second, tmp_path).message
+        apt.release()
+        until(first.has_lost_lock)
+        with pytest.raises(LockTaken):
+            waiting.close()
+        with pytest.raises(LockLost):
+            first.run(["true"])
+
+
+def test_a_lock_cannot_be_taken_before_or_after_it_is_yielded(hosts, tmp_path):
+    first, second = hosts
+    with lock(first, tmp_path, "reboot") as locks:
+        for _ in range(2):
+            with pytest.raises(LockHeld), lock(second, tmp_path, "failover", urgent=True):
+                pass
+            with locks.yielding():
+                await_yielding(tmp_path, "yes")
+            await_yielding(tmp_path, "no")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Protocol
 from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.engine.context import Context
 from kbpg.engine.facts import FactStore
+from kbpg.engine.lock import HostLocks
 from kbpg.errors import HostError
 from kbpg.hosts.host import Writer
 from kbpg.hosts.settings import Recorder
@@ -38,6 +39,7 @@ class Session:
     learn: Callable[[Iterable[Secret]], None] = lambda secrets: None
     known: FactStore = field(default_factory=FactStore)
     records: Records | None = None
+    locks: HostLocks = field(default_factory=HostLocks)
 
 
 class CommandWatcher(Protocol):

@@ -105,9 +105,12 @@ def open_session(
         opening = replace(opening, hosts=hosts)
 
         # Lock the hosts, and read their state
+        locks = HostLocks()
         if needs.takes_lock:
             who = f"{current_username()}@{socket.gethostname()}"
-            stack.enter_context(HostLocks.acquire(hosts.values(), who=who, doing=doing))
+            urgent = not needs.is_refused_by(Situation.UNREACHABLE_HOST)
+            locking = HostLocks.acquire(hosts.values(), who=who, doing=doing, urgent=urgent, warn=talk.tell)
+            locks = stack.enter_context(locking)
         known = FactStore()
         interrupted = _read_host_state(opening, needs, preparation, known)
         preloading.join()
@@ -150,6 +153,7 @@ def open_session(
             learn=redactor.add,
             known=known,
             records=records,
+            locks=locks,
         )
         session = with_missing_passwords(session, needs)
         if records and Effect.EDITS_INVENTORY in needs.effects:

@@ -243,7 +243,12 @@ def test_lock_holder_is_recorded_verbatim(place: Path, who: str, doing: str) -> 
         LocalHost().run(["sh", "-c", script, "kbpg-lock", *words, "0"])
         lines = Path(directory, "kbpg.holder").read_text().split("\n")
         assert lines[:3] == [f"who {words[1]}", "since now", f"doing {words[3]}"]
-        assert sorted(listed(directory)) == ["kbpg.commands.lock", "kbpg.holder", "kbpg.lock"]
+        assert sorted(listed(directory)) == [
+            "kbpg.commands.lock",
+            "kbpg.holder",
+            "kbpg.lock",
+            "kbpg.yielding.lock",
+        ]
 
 
 @given(st.lists(st.from_regex(r"[a-z]+(\.[a-z_]+){1,3}", fullmatch=True), min_size=1, max_size=3))
