@@ -24,6 +24,7 @@ from kbpg.backup.services.wal_stream import DataLossWindow, SafeFact
 from kbpg.capabilities import CAPABILITIES
 from kbpg.cdc.services.slots import NodeSlots, SlotsFact
 from kbpg.cluster.assessment.queries import PostgresStatus, ReplicationConnection
+from kbpg.cluster.log_promise import LogTail, LogTailFact
 from kbpg.credentials import scram
 from kbpg.credentials.certificate_store import StoredCertificates
 from kbpg.credentials.file import ParsedCredentialsFile
@@ -448,8 +449,10 @@ class Scenario:
                 return answer
         if isinstance(fact, RowsFact):
             return self._rows(host, fact)
+        if isinstance(fact, LogTailFact):
+            return LogTail(now=20, marked_at=10, start=0, last_entry=10)
         if isinstance(fact, CollectorStatusFact):
-            return {host: RecorderStatus(has_sampled=True)}
+            return {host: RecorderStatus(has_sampled=True, verified_seconds=10)}
         return self._service(host, fact)
 
     def _address(self, host: str) -> set[str]:
@@ -525,6 +528,7 @@ class Scenario:
             views.slots.key: slots if leads else (),
             views.settings.key: SETTINGS,
             views.overridden.key: (),
+            views.session_defaults.key: (),
             views.rules.key: (("host", "all", "all", "192.0.2.11", "scram-sha-256", ""),),
             views.available.key: (("vector", "0.8.1", False),),
             **{fact.key: () for fact in (views.sessions, views.prepared, views.horizons)},

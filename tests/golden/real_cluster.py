@@ -23,6 +23,9 @@ from kbpg.engine.model import CLUSTER, Runtime
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
+from kbpg.own_sessions import (
+    format_options,
+)
 from kbpg.resources.databases import PrimaryResource
 from kbpg.secret import Secret
 from kbpg.services.patroni import NodeFact
@@ -70,7 +73,9 @@ class RealCluster:
         assert reader.name == LEADER
         more.pop("seconds", None)
         with self.connect(
-            login.user, login.database, options=sql._startup_options(**{"pooled": False, **more})
+            login.user,
+            login.database,
+            options=format_options(sql._startup_settings(login, **{"pooled": False, **more})),
         ) as made:
             yield made
 

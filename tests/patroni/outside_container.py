@@ -81,6 +81,8 @@ def leave_out(name):
     Hook.install = lambda hook: hook.name == name or install(hook)
     if name == "clock":
         launch.TIMED_MODULES = ()
+    if name == "session settings":
+        launch.sessions.install = lambda: None
     if name == "Nagle":
         hooks.RestApiHandler.setup = set_up_with_nagle
     if name == "switch interval":
@@ -93,13 +95,14 @@ def set_up_with_nagle(handler):
 
 
 if __name__ == "__main__":
-    from kbpg.node import fencing, main, rewind, startup, tls
+    from kbpg.node import fencing, log_marker, main, rewind, startup, tls
     from kbpg.node.adapter import hooks, launch
     from kbpg.node.adapter.patching import Hook
 
     assert ".zip/" in main.__file__
     fencing.postgres_processes = own_postgres_processes
     fencing.HISTORY = HERE / "fencings"
+    log_marker.STAMP = HERE / "log-marker"
     rewind.LOG = HERE / "pg_rewind.log"
     startup.STATE = HERE / "raft"
     startup.WAITING = HERE / "waiting"

@@ -190,6 +190,12 @@ def a_lock_does_not_delay_the_health_check(cluster):
     return status.status == 200 and json.loads(status.text)["state"] == "running"
 
 
+def a_replica_is_queried_despite_a_serializable_default(cluster):
+    cluster.primary().query("alter role all set default_transaction_isolation = serializable")
+    refusal = "cannot use serializable mode in a hot standby"
+    return cluster.node("b").start().first_logged(refusal, "following a leader") != refusal
+
+
 def metrics_are_added_and_connections_kept(cluster):
     node = cluster.primary()
     is_kept = node.request("/primary", headers=HEALTH_CHECK).headers["Connection"] == "keep-alive"
@@ -266,6 +272,7 @@ SCENARIOS = {
     "Postgresql.start": a_restart_does_not_start_partly_rewound_data,
     "RestApiHandler.get_postgresql_status": a_lock_does_not_delay_the_health_check,
     "RestApiHandler.write_response": metrics_are_added_and_connections_kept,
+    "session settings": a_replica_is_queried_despite_a_serializable_default,
     "Nagle": a_response_does_not_wait_for_an_ack,
     "switch interval": threads_of_closed_connections_wait_idly,
     "RestApiServer.serve_forever": the_rest_api_outlives_an_error,
@@ -274,7 +281,9 @@ SCENARIOS = {
 
 
 def test_each_default_hook_has_a_scenario():
-    assert SCENARIOS.keys() - {"clock", "Nagle", "switch interval"} == {hook.name for hook in DEFAULT_HOOKS}
+    assert SCENARIOS.keys() - {"clock", "Nagle", "switch interval", "session settings"} == {
+        hook.name for hook in DEFAULT_HOOKS
+    }
 
 
 @pytest.mark.parametrize("installed", [True, False], ids=["with", "without"])

@@ -29,6 +29,7 @@ from kbpg.engine.preparation import ExplainUnreachable
 from kbpg.engine.run import Run
 from kbpg.errors import Exit, NotConverged, Refused
 from kbpg.inventory.edit import Edit, SettingChange, parse_assignments, prepare_settings_edit
+from kbpg.inventory.harmful_settings import find_harmful_settings
 from kbpg.inventory.load import parse, read_inventory_bytes
 from kbpg.inventory.model import Inventory
 from kbpg.needs import READ_REACHABLE_HOSTS, Access, Effect, Needs, Situation
@@ -318,6 +319,9 @@ class _SettingsUpdate:
         lines += [
             Line(text, Style.WARNING)
             for text in ineffective_setting_warnings(self._new.inventory, self._wanted)
+        ]
+        lines += [
+            Line(f"warning: {each}", Style.WARNING) for each in find_harmful_settings(self._new.inventory)
         ]
         if not verified.problems:
             lines.append(Line("in effect on every node, no restart pending", Style.GOOD))

@@ -8,6 +8,7 @@ import typer
 
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
+from kbpg.inventory.harmful_settings import harmful_settings_warning
 from kbpg.needs import NO_SESSION, READ_LOST_FILES
 
 if TYPE_CHECKING:
@@ -31,7 +32,7 @@ def check(ctx: typer.Context) -> None:
     inventory = load(ctx.obj.inventory_path)
     if inventory.pair_error:
         raise inventory.pair_error
-    if warning := differences_warning(inventory):
+    for warning in filter(None, (differences_warning(inventory), harmful_settings_warning(inventory))):
         typer.echo("warning: " + "\n".join(warning.lines()), err=True)
     print_inventory_summary(inventory, "ok", as_json=ctx.obj.json)
 

@@ -17,6 +17,7 @@ from kbpg.engine.model import CLUSTER, Status, Step
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, KbpgError, UsageError
 from kbpg.inventory.edit import FileChange, write_all_or_none
+from kbpg.inventory.harmful_settings import harmful_settings_warning
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.site_rules import differences_warning
@@ -45,6 +46,7 @@ def run_and_record(session: Session, steps: Sequence[Step], run: Callable[[], Re
     whole = len(steps) == len(all_steps) and not context.scope.is_limited
     if whole:
         session.records.print_notices()
+        session.records.warn(harmful_settings_warning(context.inventory))
     return session.records.record_run(context, run, whole=whole, passwords=ROLES_STEP in numbers)
 
 
@@ -55,6 +57,7 @@ def plan_outcomes(session: Session) -> list[ResourceOutcome]:
         return []
     records.print_notices()
     records.warn(differences_warning(session.context.inventory))
+    records.warn(harmful_settings_warning(session.context.inventory))
     outcome = partial(ResourceOutcome, catalogue.CORE_STEPS[0], CLUSTER)
     if records.superseded:
         found.append(outcome("credentials:superseded", Status.FAILED, tuple(records.superseded.lines())))

@@ -10,6 +10,9 @@ from kbpg.engine.capability import Capabilities
 from kbpg.hosts.sql import Login
 from kbpg.hosts.trust import TlsState
 from kbpg.inventory.topology import Topology
+from kbpg.own_sessions import (
+    own_settings,
+)
 
 if TYPE_CHECKING:
     from kbpg.credentials.certificate_store import Pki
@@ -99,8 +102,10 @@ class Context:
         return Login(user, password, database, port, former if former != password else None)
 
     def superuser_login(self, database: str = "postgres") -> Login:
+        """Return the login for kbpg's own work on a node, which the defaults of roles and databases do not affect."""
         port = self.inventory.ports.postgresql
-        return self.make_login(self.credentials.superuser, "superuser_password", database, port)
+        login = self.make_login(self.credentials.superuser, "superuser_password", database, port)
+        return replace(login, settings=own_settings(self.inventory.versions.postgresql))
 
     def application_login(self, port: int) -> Login:
         """Return the application's login for its database, through `port` on a proxy."""

@@ -46,6 +46,7 @@ from kbpg.services.path_mtu import PathMtuFact
 from kbpg.services.patroni import ClusterFact, ConfigFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact
 from kbpg.services.pooled_login import pooled_login
+from kbpg.services.session_defaults import SESSION_DEFAULTS_QUERY
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.services.temp_files import TempFilesFact
@@ -322,6 +323,7 @@ class SqlQueries:
         self.plugins = self._on_nodes("plugins", _OUTPUT_PLUGINS_SQL)
         self.settings = self._on_nodes("settings", _SETTINGS_SQL)
         self.overridden = self._on_nodes("overridden", OVERRIDES_QUERY)
+        self.session_defaults = self._on_nodes("session defaults", SESSION_DEFAULTS_QUERY)
         self.rules = self._on_nodes("rules", _HBA_RULES_SQL)
         self.available = self._on_nodes("available", _PGVECTOR_VERSIONS_SQL)
         self.sessions = self._on_nodes("sessions", incident_queries.SESSIONS_QUERY)

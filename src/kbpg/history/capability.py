@@ -20,6 +20,7 @@ HISTORY = Capability(
     ),
     hooks={
         HookKind.OPERATION: "kbpg.history.operations.hooks:HOOKS",
+        HookKind.STATUS: "kbpg.history.health.status:STATUS",
         HookKind.DIAGNOSIS: "kbpg.history.health.diagnosis:DIAGNOSIS",
         HookKind.DRILL: "kbpg.history.drills.hooks:HOOKS",
         HookKind.PAGE: "kbpg.history.report.load_page:PAGE",

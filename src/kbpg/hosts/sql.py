@@ -5,14 +5,18 @@ from __future__ import annotations
 import os
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from kbpg.errors import HostError
 from kbpg.hosts.host import Reader, journaled_change
+from kbpg.own_sessions import (
+    TRANSACTION_TIMEOUT,
+    format_options,
+)
 from kbpg.secret import Secret, mask_sql_passwords
 
 if TYPE_CHECKING:  # importing psycopg takes 0.1 s, so functions import it only when they need it
@@ -33,7 +37,8 @@ class Login:
     """Connection parameters: a user and password, a database, and a port on the host.
 
     `former` is the old password, which may still be in effect during an unfinished rotation. `connect` tries it if
-    `password` is rejected. `address` is where the host connects to, if not to its own address.
+    `password` is rejected. `address` is where the host connects to, if not to its own address. `settings` are sent
+    as startup options, except through PgBouncer.
     """
 
     user: str
@@ -42,6 +47,7 @@ class Login:
     port: int
     former: Secret | None = None
     address: str | None = None
+    settings: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
 
     def __str__(self) -> str:
         return f"{self.user}@{self.database}:{self.port}"
@@ -100,29 +106,46 @@ def connect(
     """
     import psycopg
 
-    options = _startup_options(pooled=pooled, unlogged=unlogged, catalog=catalog)
+    settings = _startup_settings(login, pooled=pooled, unlogged=unlogged, catalog=catalog)
     with reader.forward_port(login.port, address=login.address) as port:
-        log_in = partial(connect_via_local_port, reader, application_name="kbpg", options=options)
         try:
-            connection = log_in(login, port)
+            connection = _log_in(reader, login, port, settings)
         except psycopg.OperationalError as error:
             if login.former is None or AUTHENTICATION_FAILED not in str(error):
                 raise
-            connection = log_in(replace(login, password=login.former), port)
+            connection = _log_in(reader, replace(login, password=login.former), port, settings)
         with connection, disconnect_after(connection, seconds):
             yield connection
 
 
-def _startup_options(*, pooled: bool, unlogged: bool = False, catalog: bool = False) -> str | None:
+def _startup_settings(
+    login: Login, *, pooled: bool, unlogged: bool = False, catalog: bool = False
+) -> dict[str, str]:
     if pooled:
-        return None
-    settings = {
+        return {}
+    return {
+        **login.settings,
         "statement_timeout": str(STATEMENT_TIMEOUT),
         "role": "none",  # the owner of a database can set another default role
         **(NO_LOGGING_SETTINGS if unlogged else {}),
         **(SAFE_SEARCH_PATH if catalog else {}),
     }
-    return " ".join(f"-c {name}={value}" for name, value in settings.items())
+
+
+def _log_in(
+    reader: Reader, login: Login, local: int, settings: Mapping[str, str], **more: Any
+) -> psycopg.Connection[Any]:
+    """The server may be older than the inventory says, as before an upgrade."""
+    import psycopg
+
+    attempt = partial(connect_via_local_port, reader, login, local, application_name="kbpg", **more)
+    try:
+        return attempt(options=format_options(settings) or None)
+    except psycopg.OperationalError as error:
+        if TRANSACTION_TIMEOUT not in str(error):
+            raise
+    known = {name: value for name, value in settings.items() if name != TRANSACTION_TIMEOUT}
+    return attempt(options=format_options(known) or None)
 
 
 def connect_via_local_port(
@@ -183,14 +206,8 @@ def accepts_password(
 
     try:
         with reader.forward_port(login.port, address=login.address) as port:
-            connection = connect_via_local_port(
-                reader,
-                login,
-                port,
-                application_name="kbpg",
-                options=_startup_options(pooled=pooled),
-                replication="true" if replication else None,
-            )
+            settings = _startup_settings(login, pooled=pooled)
+            connection = _log_in(reader, login, port, settings, replication="true" if replication else None)
             with connection, disconnect_after(connection, seconds):
                 if query:
                     connection.execute(query.encode())

@@ -49,6 +49,16 @@ DATA = f"{CONTAINER_DATA_PATH}/pgdata"
 DOCKER_EXEC = ("docker", "exec", "-u", OWNER, PATRONI)
 DIGEST_DIGITS = 16
 """Hexadecimal digits of the digest that distinguishes values in a fact key."""
+_SETTINGS_QUERY = """
+select s.name, s.setting, coalesce(f.setting, current_setting(s.name)), context, pending_restart, source,
+       coalesce(f.sourcefile, s.sourcefile, '')
+  from pg_catalog.pg_settings s
+  left join (select distinct on (1) lower(name) as name, setting, sourcefile
+               from pg_catalog.pg_file_settings order by 1, seqno desc) f
+         on s.source = 'client' and f.name = lower(s.name)
+ order by s.name
+"""
+"""If kbpg's session has its own value, it shows the one in the configuration files."""
 
 
 @dataclass(frozen=True)
@@ -73,10 +83,7 @@ class SettingsFact(SqlFact[Mapping[str, ServerSetting]]):
 
     @property
     def query(self) -> str:
-        return (
-            "select name, setting, current_setting(name), context, pending_restart, source,"
-            " coalesce(sourcefile, '') from pg_catalog.pg_settings order by name"
-        )
+        return _SETTINGS_QUERY
 
     def parse(self, rows: Sequence[tuple[Any, ...]]) -> Mapping[str, ServerSetting]:
         return {row[0].lower(): ServerSetting(*row) for row in rows}
@@ -405,6 +412,8 @@ def verify_effective_settings(runtime: Runtime, trials: Mapping[str, ValueValida
 
 def _differs_from_expected(setting: ServerSetting, trial: ValueValidation) -> bool:
     """Return whether a node runs with a different value. -1 often means that PostgreSQL computes the value."""
+    if setting.source == "client":
+        return setting.file.endswith("postgresql.auto.conf")
     return setting.text != trial.text and trial.text != "-1" and not setting.pending_restart
 
 

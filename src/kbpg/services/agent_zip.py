@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType
 
-from kbpg import agent, durable, meter, wait, wal
+from kbpg import agent, durable, meter, own_sessions, wait, wal
 
 SOURCE_ROOT = Path(__file__).parents[2]
-SHARED_BY_AGENTS = (agent, durable, meter, wait, wal)
+SHARED_BY_AGENTS = (agent, durable, meter, own_sessions, wait, wal)
 
 
 def build_agent_zip(

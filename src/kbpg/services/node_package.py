@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import cache
 from pathlib import PurePosixPath
 
-from kbpg import checkpointer, durable, node, wal
+from kbpg import checkpointer, durable, node, own_sessions, wal
 from kbpg.services.agent_zip import build_agent_zip
 
 NODE_ZIP = "node.zip"
@@ -31,7 +31,7 @@ main()
 
 @cache
 def node_zip() -> bytes:
-    return build_agent_zip(node, shared=(checkpointer, durable, wal), main=_MAIN)
+    return build_agent_zip(node, shared=(checkpointer, durable, own_sessions, wal), main=_MAIN)
 
 
 def patroni_command(*, replica_only: bool) -> tuple[str, ...]:

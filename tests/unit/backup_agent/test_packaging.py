@@ -13,6 +13,7 @@ from kbpg.backup import agent
 from kbpg.backup.agent import host
 from kbpg.backup.agent.commands import HANDLERS
 from kbpg.backup.services import pgbackrest
+from kbpg.services.agent_zip import SHARED_BY_AGENTS
 from kbpg.services.templates import templates_directory
 
 PACKAGE = Path(agent.__file__).parent
@@ -31,7 +32,7 @@ def test_it_imports_nothing_else_of_kbpg():
             modules |= {each.name for each in node.names}
         elif isinstance(node, ast.ImportFrom):
             modules.add(node.module)
-    shipped = ("kbpg.agent", "kbpg.backup.agent", "kbpg.durable", "kbpg.meter", "kbpg.wait", "kbpg.wal")
+    shipped = tuple(module.__name__ for module in (agent, *SHARED_BY_AGENTS))
     others = {name.partition(".")[0] for name in modules if not name.startswith(shipped)}
     assert others - sys.stdlib_module_names == {"psycopg", "yaml"}
 

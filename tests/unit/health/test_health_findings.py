@@ -839,6 +839,11 @@ def fsync_off(scenario: Scenario) -> None:
     scenario.say("db-1", scenario.ask.views.settings, (("fsync", "off", None, False),))
 
 
+def serializable(scenario: Scenario) -> None:
+    row = (None, None, "default_transaction_isolation", "serializable")
+    scenario.say("db-1", scenario.ask.views.session_defaults, (row,))
+
+
 def overridden(scenario: Scenario) -> None:
     scenario.say("db-2", scenario.ask.views.overridden, (("work_mem", "64MB", "user"),))
 
@@ -1462,6 +1467,7 @@ CASES: tuple[tuple[Break, list[tuple[str, str]], Severity, Action | None], ...] 
     (hnsw_under_an_old_vacuum, [("cluster", "pgvector-vulnerable")], WARNING, None),
     (strange_plugin, [("cluster", "plugin-refused")], CRITICAL, None),
     (fsync_off, [("db-1", "unsafe-setting")], CRITICAL, None),
+    (serializable, [("cluster", "harmful-setting")], WARNING, None),
     (overridden, [("db-2", "setting-overridden")], WARNING, Action.RESET_PARAMETER),
     (raft_unpatched, [("cluster", "raft-unpatched")], WARNING, None),
     (consensus_lost, [("cluster", "consensus-lost")], CRITICAL, None),

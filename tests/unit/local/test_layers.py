@@ -32,6 +32,7 @@ LAYERS = (
         "wal",
         "checkpointer",
         "durable",
+        "own_sessions",
         "version",
     },
     {"log_parsing"},

@@ -14,6 +14,12 @@ from typing import TYPE_CHECKING, Any
 
 from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent import host
+from kbpg.own_sessions import (
+    OWN_SETTINGS,
+    disable_transaction_timeout,
+    format_options,
+    own_settings,
+)
 from kbpg.wait import Poll
 from kbpg.wal import parse_lsn
 
@@ -44,7 +50,13 @@ def libpq_environment() -> dict[str, str]:
     with tempfile.NamedTemporaryFile("w", encoding="utf-8", dir=host.TEMPORARY, delete=False) as new:
         new.write(f"*:*:*:*:{escaped}\n")
     file = Path(new.name).replace(host.TEMPORARY / "pgpass")
-    return {**os.environ, "PGHOST": LOCAL, "PGPASSFILE": str(file), "PGCONNECT_TIMEOUT": "5"}
+    return {
+        **os.environ,
+        "PGHOST": LOCAL,
+        "PGPASSFILE": str(file),
+        "PGCONNECT_TIMEOUT": "5",
+        "PGOPTIONS": format_options(own_settings(host.settings().postgresql)),
+    }
 
 
 def conninfo(**values: object) -> str:
@@ -80,10 +92,12 @@ def connect(address: str = LOCAL, database: str = "postgres") -> Iterator[psycop
             password=_superuser_password(),
             connect_timeout=5,
             tcp_user_timeout=15_000,
-            options="-c search_path=pg_catalog -c role=none -c synchronous_commit=local "
-            "-c default_transaction_read_only=off",
+            options=format_options(
+                OWN_SETTINGS | {"search_path": "pg_catalog", "synchronous_commit": "local"}
+            ),
             autocommit=True,
         ) as connection:
+            disable_transaction_timeout(connection)
             yield connection
     except psycopg.Error as error:
         raise AgentError(f"PostgreSQL at {address}: {' '.join(str(error).split())}") from error

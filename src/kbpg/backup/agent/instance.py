@@ -15,15 +15,15 @@ from typing import Any
 from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent import cluster, host
 from kbpg.durable import fsync
+from kbpg.own_sessions import (
+    format_options,
+    own_settings,
+)
 from kbpg.wait import Poll
 
 SOCKET = Path("/run/postgresql")
-SESSION_ENVIRONMENT = {
-    "PGOPTIONS": "-c session_replication_role=replica -c default_transaction_read_only=off -c role=none "
-    "-c statement_timeout=0 -c temp_file_limit=-1 -c kbpg.allow_ddl=on",
-    "PGCLIENTENCODING": "UTF8",
-}
-"""For psql, whatever a database is set to. Event triggers do not fire: they might write elsewhere, or refuse."""
+_PSQL_SETTINGS = {"session_replication_role": "replica", "temp_file_limit": "-1", "kbpg.allow_ddl": "on"}
+"""Event triggers do not fire: they might write elsewhere, or refuse."""
 _OPTIONS = {
     "listen_addresses": "",
     "port": "5432",
@@ -35,6 +35,7 @@ _OPTIONS = {
     # New WAL stays in pg_wal, marked for archiving, until the copy becomes the primary or is removed
     "archive_mode": "on",
     "archive_command": "",
+    "archive_library": "",
     "wal_keep_size": "0",
     "synchronous_standby_names": "",
     "primary_conninfo": "",
@@ -44,6 +45,8 @@ _OPTIONS = {
     "autovacuum": "off",
     "logging_collector": "off",
     "log_destination": "stderr",
+    "log_min_messages": "warning",
+    "log_error_verbosity": "default",
     "lc_messages": "C",
     "log_connections": "off",
     "log_disconnections": "off",
@@ -54,6 +57,16 @@ _OPTIONS = {
     "pg_stat_statements.track": "none",
     "pgaudit.log": "none",
 }
+
+
+def psql_environment() -> dict[str, str]:
+    return {"PGOPTIONS": format_options(own_settings(host.settings().postgresql) | _PSQL_SETTINGS)}
+
+
+def dump_environment() -> dict[str, str]:
+    settings = own_settings(host.settings().postgresql)
+    del settings["client_encoding"]  # the text of an SQL_ASCII database may not be valid UTF-8
+    return {**os.environ, "PGOPTIONS": format_options(settings)}
 
 
 def quote_literal(text: str) -> str:
@@ -76,7 +89,7 @@ def psql(conninfo: str, statements: str, env: Mapping[str, str]) -> str:
     argv = ["psql", "-XAtq", "-v", "ON_ERROR_STOP=1", "-d", conninfo, "-f", "-"]
     done = subprocess.run(
         argv,
-        env={**env, **SESSION_ENVIRONMENT},
+        env={**env, **psql_environment()},
         input=statements,
         capture_output=True,
         text=True,

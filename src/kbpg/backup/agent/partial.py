@@ -12,10 +12,11 @@ from contextlib import suppress
 from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent import cluster
 from kbpg.backup.agent.instance import (
-    SESSION_ENVIRONMENT,
     Instance,
+    dump_environment,
     first_error,
     psql,
+    psql_environment,
     quote_ident,
     quote_literal,
 )
@@ -175,7 +176,7 @@ def load_selection_into_primary(copy: Instance, selection: Selection, primary: s
         raise AgentError(f"there is a database {target} already; if an interrupted restore left it, drop it")
     # These options leave only CREATE DATABASE and its settings
     argv = ["pg_dump", "--create", "--schema-only", "--section=data", copy.conninfo(target)]
-    definition = subprocess.run(argv, capture_output=True, text=True, check=False)
+    definition = subprocess.run(argv, env=dump_environment(), capture_output=True, text=True, check=False)
     if definition.returncode:
         raise AgentError(first_error(definition.stderr))
     try:
@@ -203,12 +204,14 @@ def _pipe_dump_into_primary(dump: Sequence[str], primary: str, database: str, ne
     with tempfile.TemporaryFile() as output:
         with subprocess.Popen(
             [*argv, "-c", "begin", "-f", "-"],
-            env={**cluster.libpq_environment(), **SESSION_ENVIRONMENT},
+            env={**cluster.libpq_environment(), **psql_environment()},
             stdin=subprocess.PIPE,
             stdout=output,
             stderr=output,
         ) as target:
-            source = subprocess.run(dump, stdout=target.stdin, stderr=subprocess.PIPE, check=False)
+            source = subprocess.run(
+                dump, env=dump_environment(), stdout=target.stdin, stderr=subprocess.PIPE, check=False
+            )
             target.communicate(b"" if source.returncode else b"commit;\n")
         output.seek(0)
         printed = output.read().decode(errors="replace")

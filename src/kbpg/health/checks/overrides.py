@@ -9,6 +9,8 @@ from kbpg.health.check import Observation
 from kbpg.health.checks.remedies import format_psql_command
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
+from kbpg.inventory.parameter_effects import Sessions, find_consequence
+from kbpg.inventory.services import MANAGED_PARAMETERS
 from kbpg.secret import MASK, should_mask_setting_value
 from kbpg.services.alter_system import SAFE_SETTINGS, Override, parse_overrides
 from kbpg.services.layout import PATRONI
@@ -23,10 +25,17 @@ def check_alter_system_overrides(snapshot: Snapshot) -> Iterable[Observation]:
     for host, config in snapshot.on_nodes(snapshot.ask.config).items():
         managed = config.get("postgresql", {}).get("parameters", {})
         for name, override in alter_system_settings(snapshot, host).items():
+            consequence = _find_consequence(snapshot, override)
             if name in managed:
-                yield _observe_managed(snapshot, override, str(managed[name]))
+                yield _observe_managed(snapshot, override, str(managed[name]), consequence)
             elif not _is_reported_as_unsafe(snapshot, override):
-                yield _observe_unmanaged(snapshot, override)
+                yield _observe_unmanaged(snapshot, override, consequence)
+
+
+def _find_consequence(snapshot: Snapshot, override: Override) -> str | None:
+    if reason := MANAGED_PARAMETERS.get(override.name):
+        return f"kbpg does not support changing it this way: {reason}"
+    return find_consequence(snapshot.inventory, override.name, override.value, Sessions())
 
 
 def _is_reported_as_unsafe(snapshot: Snapshot, override: Override) -> bool:
@@ -35,7 +44,9 @@ def _is_reported_as_unsafe(snapshot: Snapshot, override: Override) -> bool:
     return bool(safe and running and running[0] != safe)
 
 
-def _observe_managed(snapshot: Snapshot, override: Override, value: str) -> Observation:
+def _observe_managed(
+    snapshot: Snapshot, override: Override, value: str, consequence: str | None
+) -> Observation:
     if value == override.value:
         return Observation(
             override.host,
@@ -51,19 +62,22 @@ def _observe_managed(snapshot: Snapshot, override: Override, value: str) -> Obse
         override.host,
         f"{override}, which overrides Patroni's value {shown}",
         (f"to keep it instead: {keep}",) if keep else (),
+        why=consequence or "",
         subject=override.name,
         **reset_parameter_remedy(snapshot, override.host, override.name),
     )
 
 
-def _observe_unmanaged(snapshot: Snapshot, override: Override) -> Observation:
+def _observe_unmanaged(snapshot: Snapshot, override: Override, consequence: str | None) -> Observation:
     """There is no automatic repair, because the inventory does not say what the value should be."""
     kbpg = snapshot.kbpg_command
+    keep = None if consequence else override.keep_command(kbpg)
     return Observation(
         override.host,
         f"{override}, and is not in the inventory",
         tuple(override.choices(kbpg)),
-        override.keep_command(kbpg) or override.reset_command(kbpg),
+        keep or override.reset_command(kbpg),
+        why=consequence or "",
         subject=override.name,
     )
 

@@ -18,6 +18,7 @@ from kbpg.health.check import (
     observe_problems,
 )
 from kbpg.health.checks.containers import last_log_lines, observe_unresponsive
+from kbpg.health.checks.harmful_settings import HARMFUL_SETTING
 from kbpg.health.checks.overrides import (
     alter_system_settings,
     check_alter_system_overrides,
@@ -393,6 +394,7 @@ SETTINGS_CHECKS = (
         check_alter_system_overrides,
         explained_by=NODE_FAULT,
     ),
+    HARMFUL_SETTING,
     Check(
         "pending-restart",
         "restart pending",

@@ -36,6 +36,7 @@ class Recording:
 
     def __init__(self, node: str, source: Source, store: Store, start: int) -> None:
         self.problem: str | None = None
+        self.verified_at: float | None = None
         self._source = source
         self._store = store
         self._sampled_at = start
@@ -57,7 +58,11 @@ class Recording:
         self._was_primary = sample.is_primary
         if sample.at >= self._minute.end:
             self._count_until(self._minute.end, sample)
+            minute = self._minute
+            has_baseline = self._entries is not None
             self.store_minute()
+            if has_baseline and self.problem is None:
+                self._verify(minute, sample)
         self._count_until(sample.at, sample)
 
     def store_minute(self) -> None:
@@ -72,6 +77,17 @@ class Recording:
             without_text = self._store.add(minute)
             for start in range(0, len(without_text), TEXTS_PER_QUERY):
                 self._store.set_texts(self._source.read_texts(without_text[start : start + TEXTS_PER_QUERY]))
+
+    def _verify(self, minute: Minute, sample: Sample) -> None:
+        """The collector's own samples are the marker: they take the same way as an application's statements."""
+        with self._noting_problem():
+            if not sample.sees_itself:
+                raise AgentError("pg_stat_activity does not show running statements: check track_activities")
+            if not self._store.has_calls(minute, self._source.role):
+                raise AgentError(
+                    "statements are not counted: check pg_stat_statements.track and compute_query_id"
+                )
+            self.verified_at = time.monotonic()
 
     def _count_until(self, at: int, sample: Sample) -> None:
         self._minute.add_sample(sample.groups, at - self._sampled_at)
@@ -108,14 +124,16 @@ class Recorder(threading.Thread):
         self._problem: str | None = "not connected yet"
         self._healthy_at = time.monotonic()
         self._rejections = 0
+        self._failing_since: float | None = None
+        self._verified_at: float | None = None
 
     @property
     def status(self) -> RecorderStatus:
         seconds = time.monotonic() - self._healthy_at
         if self._problem is None and seconds <= MAX_SAMPLE_DISTANCE:
-            return RecorderStatus(self._has_sampled)
+            return RecorderStatus(self._has_sampled, verified_seconds=_seconds_since(self._verified_at))
         problem = self._problem or "the node or the collector's disk is unresponsive"
-        return RecorderStatus(self._has_sampled, problem, seconds)
+        return RecorderStatus(self._has_sampled, problem, seconds, _seconds_since(self._failing_since) or 0.0)
 
     def run(self) -> None:
         while not self._stopping.is_set():
@@ -123,7 +141,7 @@ class Recorder(threading.Thread):
                 with closing(self._connect()) as source:
                     self._record(source)
             except Exception as error:  # noqa: BLE001 (it is reported, and recording starts again)
-                self._report(describe_error(error, (psycopg.Error,)))
+                self._report(describe_error(error, (psycopg.Error,)), node_is_up=_shows_node_is_up(error))
                 self._rejections = 0 if _is_unreachable(error) else self._rejections + 1
             self._stopping.wait(min(SAMPLE_INTERVAL * (1 + self._rejections), MAX_RETRY_INTERVAL))
 
@@ -134,17 +152,33 @@ class Recorder(threading.Thread):
             while not self._stopping.is_set():
                 recording.add(source.sample())
                 self._rejections = 0
-                self._report(recording.problem)
+                self._verified_at = recording.verified_at or self._verified_at
+                self._report(recording.problem, node_is_up=True)
                 self._stopping.wait(SAMPLE_INTERVAL)
         finally:
             recording.store_minute()
 
-    def _report(self, problem: str | None) -> None:
+    def _report(self, problem: str | None, *, node_is_up: bool) -> None:
         if problem != self._problem:
             log.log(logging.WARNING if problem else logging.INFO, "%s: %s", self.node, problem or "recording")
         self._problem = problem
+        if problem is None or not node_is_up:
+            self._failing_since = None
+        elif self._failing_since is None:
+            self._failing_since = time.monotonic()
         if problem is None:
             self._healthy_at = time.monotonic()
+
+
+def _seconds_since(start: float | None) -> float | None:
+    return None if start is None else time.monotonic() - start
+
+
+def _shows_node_is_up(error: Exception) -> bool:
+    """libpq has no SQLSTATE for a rejected login."""
+    if not isinstance(error, psycopg.OperationalError):
+        return True
+    return "FATAL:" in str(error) and "the database system is" not in str(error)
 
 
 def _is_unreachable(error: Exception) -> bool:

@@ -34,3 +34,7 @@ class RecorderStatus:
     problem: str | None = None
     problem_seconds: float = 0.0
     """The time since there was no problem."""
+    failing_seconds: float = 0.0
+    """The part of that time since the node was last down or unreachable."""
+    verified_seconds: float | None = None
+    """The time since the collector last found its own statements in the history."""

@@ -18,6 +18,11 @@ from kbpg.agent.protocol import AgentError
 from kbpg.history.agent.minute import Counters, Entry, SessionGroup, Wait
 from kbpg.history.agent.model import CPU, Blocker, Statement
 from kbpg.history.agent.scrub import MAX_LENGTH, scrub
+from kbpg.own_sessions import (
+    OWN_SETTINGS,
+    disable_transaction_timeout,
+    format_options,
+)
 
 APPLICATION_NAME = "kbpg-history"
 MAX_GROUPS = 200
@@ -27,9 +32,9 @@ MAX_QUEUE_DEPTH = 6
 """With `MAX_LOCK_QUEUES`, this limits the calls of pg_blocking_pids, each of which locks the lock manager."""
 
 _SESSION_SETTINGS = {
+    **OWN_SETTINGS,
     "search_path": "pg_catalog",
     "default_transaction_read_only": "on",
-    "default_transaction_isolation": r"read\ committed",  # replicas refuse serializable
     "statement_timeout": "20s",
     # If the collector freezes or its host dies, these release the session's snapshot and its connection slot
     "tcp_user_timeout": "30s",
@@ -39,12 +44,11 @@ _SESSION_SETTINGS = {
 }
 _CLIENT_SETTINGS = {
     "application_name": APPLICATION_NAME,
-    "client_encoding": "UTF8",
     "connect_timeout": "10",
     "keepalives_idle": "10",
     "keepalives_interval": "5",
     "tcp_user_timeout": "30000",
-    "options": " ".join(f"-c {name}={value}" for name, value in _SESSION_SETTINGS.items()),
+    "options": format_options(_SESSION_SETTINGS),
 }
 
 _SESSIONS = """
@@ -56,7 +60,8 @@ select pid, application_name, state, backend_type, query_start, wait_event_type,
 _SAMPLE = f"""
 select floor(date_part('epoch', now()))::bigint as at, pg_is_in_recovery() as in_recovery,
        (select sender_host from pg_stat_wal_receiver) as upstream,
-       pg_has_role('pg_read_all_stats', 'usage') as is_permitted, waits.*
+       pg_has_role('pg_read_all_stats', 'usage') as is_permitted,
+       (select state = 'active' from pg_stat_get_activity(pg_backend_pid())) as sees_itself, waits.*
   from (select) as node left join (
     select role, database, queryid, min(query collate "C") as query, wait_event_type, wait_event,
            count(*) as sessions,
@@ -109,6 +114,7 @@ class Sample:
     at: int
     is_primary: bool
     groups: list[SessionGroup]
+    sees_itself: bool = True
 
 
 class _LenientText(Loader):
@@ -122,10 +128,12 @@ class Source:
     """It never leaves a transaction open. Methods raise `psycopg.Error` or `AgentError`."""
 
     def __init__(self, parameters: Mapping[str, str], site_addresses: Collection[str]) -> None:
+        self.role = parameters["user"]
         self._site_addresses = site_addresses
         self._connection = psycopg.connect(
             make_conninfo("", **_CLIENT_SETTINGS, **parameters), autocommit=True
         )
+        disable_transaction_timeout(self._connection)
         self._connection.adapters.register_loader("text", _LenientText)
 
     def close(self) -> None:
@@ -143,7 +151,7 @@ class Source:
             if row.sessions
         ]
         is_standby_leader = node.upstream is not None and node.upstream not in self._site_addresses
-        return Sample(node.at, not node.in_recovery or is_standby_leader, groups)
+        return Sample(node.at, not node.in_recovery or is_standby_leader, groups, bool(node.sees_itself))
 
     def read_entries(self) -> dict[Statement, Entry]:
         """Return pg_stat_statements without its texts, which are in a file that can be large."""

@@ -14,7 +14,7 @@ from pathlib import Path
 from kbpg.agent.protocol import AgentError
 from kbpg.history.agent import database, retention
 from kbpg.history.agent.minute import Minute
-from kbpg.history.agent.model import OTHER_QUERYID, PERIOD_LENGTHS, Statement
+from kbpg.history.agent.model import MINUTE, OTHER_QUERYID, PERIOD_LENGTHS, Statement
 
 MB = 1 << 20
 WAL_ALLOWANCE = 16 * MB
@@ -53,6 +53,10 @@ _ADD_WAIT = (
 _ADD_LOCK_WAIT = """
 insert into lock_wait values (?, ?, ?, ?, ?, ?, ?, ?, ?)
 on conflict do update set until = max(until, excluded.until), seconds = seconds + excluded.seconds
+"""
+_FIND_CALLS = """
+select 1 from period join usage on usage.period = period.id join statement on statement.id = usage.statement
+ where (length, start, node, role) = (?, ?, ?, ?) limit 1
 """
 _FIND_STATEMENT = "select id, has_final_text from statement where (identity, role, database) = (?, ?, ?)"
 _ADD_STATEMENT = """
@@ -109,6 +113,11 @@ class Store:
             connection.executemany(
                 _SET_TEXT, [(statement.text, *_identity(statement)) for statement in statements]
             )
+
+    def has_calls(self, minute: Minute, role: str) -> bool:
+        """Open the file as `kbpg queries` does, and look for the role's statements in that minute."""
+        with database.open_for_reading(self._path) as connection:
+            return bool(connection.execute(_FIND_CALLS, [MINUTE, minute.start, minute.node, role]).fetchall())
 
     def close(self) -> None:
         if self._connection:

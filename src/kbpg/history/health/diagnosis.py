@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kbpg.engine.context import Context
-from kbpg.engine.facts import FactsByHost
 from kbpg.health.check import Check, Observation
 from kbpg.health.checks.containers import observe_container_drift
 from kbpg.health.diagnosis_hooks import DiagnosisHooks
@@ -16,10 +14,6 @@ from kbpg.services.layout import PATRONI, QUERY_HISTORY
 
 RECONNECT_GRACE = 45
 """Seconds for which a problem is not reported, because every switchover and restart causes one."""
-
-
-def _facts(context: Context) -> FactsByHost:
-    return {name: [CollectorStatusFact()] for name in context.db_names if context.inventory.query_history}
 
 
 def check_collector_containers(snapshot: Snapshot) -> Iterable[Observation]:
@@ -69,4 +63,4 @@ HISTORY_CHECKS = (
         check_recording,
     ),
 )
-DIAGNOSIS = DiagnosisHooks(HISTORY_CHECKS, _facts)
+DIAGNOSIS = DiagnosisHooks(HISTORY_CHECKS)

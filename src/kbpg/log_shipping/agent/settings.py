@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+OWN_CONTAINER = "kbpg-log-shipper"
 CONFIG_DIR = "/etc/log-shipper"
 SETTINGS_FILE = "settings.json"
 CA_FILE = "ca.crt"
@@ -31,3 +32,5 @@ class Status:
 
     delivered_until: float
     error: str | None
+    marker_delivered_at: float | None = None
+    marker_pending_since: float | None = None

@@ -23,6 +23,7 @@ from kbpg.log_shipping.agent import settings as files
 from kbpg.log_shipping.agent import syslog
 from kbpg.log_shipping.agent.follower import Follower
 from kbpg.log_shipping.agent.log_files import HostLogs
+from kbpg.log_shipping.agent.marker import Marker
 from kbpg.log_shipping.agent.settings import Settings, Status
 
 CONNECTION_SECONDS = 15.0
@@ -50,19 +51,26 @@ class Shipper:
         self._progress_file = progress_file
         self._progress = _load_progress(progress_file)
         self._followers: dict[str, Follower] = {}
+        self._marker = Marker()
         self._save_progress()
 
     def ship(self, seconds: float) -> Status:
         """Use one connection for about this long."""
+        self._marker.write_if_due(self._progress.positions.get(files.OWN_CONTAINER))
         try:
             with syslog.confirmed_connection(self._settings, self._tls) as connection:
                 sent = self._send_for(seconds, connection)
         except OSError as error:
             self.close_logs()
-            return Status(self._progress.delivered_until, error.strerror or str(error))
+            return self._status(error.strerror or str(error))
         self._progress = sent
         self._save_progress()
-        return Status(sent.delivered_until, None)
+        self._marker.observe(sent.positions.get(files.OWN_CONTAINER))
+        return self._status(None)
+
+    def _status(self, error: str | None) -> Status:
+        marker = self._marker
+        return Status(self._progress.delivered_until, error, marker.delivered_at, marker.pending_since)
 
     def close_logs(self) -> None:
         """The next connection starts again from what was delivered."""

@@ -41,6 +41,10 @@ class Delivery:
 
     lag: float
     error: str | None
+    marker_age: float | None = None
+    """Seconds since a marker was last delivered."""
+    marker_wait: float | None = None
+    """Seconds since the oldest undelivered marker was written."""
 
 
 @dataclass(frozen=True)
@@ -61,4 +65,9 @@ class DeliveryFact(ContainerProbe[Delivery]):
             raise NotKnown("the log shipper has not reported its status")
         document, now = output.stdout.rsplit(maxsplit=1)
         status = Status(**json.loads(document))
-        return Delivery(float(now) - status.delivered_until, status.error)
+
+        def age(time: float | None) -> float | None:
+            return None if time is None else max(float(now) - time, 0)
+
+        lag = float(now) - status.delivered_until
+        return Delivery(lag, status.error, age(status.marker_delivered_at), age(status.marker_pending_since))

@@ -29,6 +29,10 @@ from kbpg.migration.agent.importing import STAGING, Import
 from kbpg.migration.agent.pg_upgrade import Conversion
 from kbpg.migration.agent.replication import Link
 from kbpg.migration.agent.server import Server
+from kbpg.own_sessions import (
+    format_options,
+    own_settings,
+)
 
 
 def _exclusive(parameters: messages.Parameters) -> Server:
@@ -45,7 +49,7 @@ def _upgrade_link(link: messages.UpgradeLink) -> Link:
 def _analyze(server: Server, database: str, jobs: int = 2) -> None:
     argv = ["vacuumdb", "--analyze-only", f"--jobs={jobs}", f"--dbname={server.conninfo(database)}"]
     done = subprocess.run(
-        ["env", "PGOPTIONS=-c default_transaction_read_only=off -c statement_timeout=0", *argv],
+        ["env", f"PGOPTIONS={format_options(own_settings(server.main.major))}", *argv],
         capture_output=True,
         text=True,
         check=False,

@@ -21,6 +21,10 @@ from kbpg.migration.agent import IMPORT
 from kbpg.migration.agent.catalog import list_relations
 from kbpg.migration.agent.server import APPLICATION, Server, SqlConnection
 from kbpg.migration.agent.table_triggers import TRUNCATE_BLOCK, WRITE_BLOCK
+from kbpg.own_sessions import (
+    OWN_SETTINGS,
+    format_options,
+)
 
 LARGE_TABLE = 16 << 20
 _DUMP_OPTIONS = ("--no-password", "--no-publications", "--no-subscriptions", "--no-security-labels")
@@ -81,7 +85,8 @@ def transfer(
     copy, extensions = target.database(database), dict(source.main.rows(_EXTENSIONS))
     dump = ["pg_dump", f"--dbname={source.conninfo(source.main.database)}", *_DUMP_OPTIONS]
     dump += [f"--snapshot={snapshot}", "--format=custom", f"--exclude-schema={IMPORT}"]
-    unlimited = make_conninfo(target.conninfo(database), options="-c temp_file_limit=-1")  # for index builds
+    settings = OWN_SETTINGS | {"temp_file_limit": "-1"}  # for index builds
+    unlimited = make_conninfo(target.conninfo(database), options=format_options(settings))
     restore = ["pg_restore", f"--dbname={unlimited}", *_RESTORE_OPTIONS]
     restore += ["--no-owner", "--no-privileges"] if owner else []
     skipped = [*_NOT_RESTORED, *(["SCHEMA - "] if owner else [])]

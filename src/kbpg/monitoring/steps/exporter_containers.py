@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
+from urllib.parse import quote
 
 from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
@@ -22,6 +23,10 @@ from kbpg.inventory.pooler_processes import (
 )
 from kbpg.inventory.types import METRICS_ROLE
 from kbpg.monitoring.steps import prometheus
+from kbpg.own_sessions import (
+    OWN_SETTINGS,
+    format_options,
+)
 from kbpg.resources.container import (
     RSLAVE_SUFFIX,
     BackgroundContainer,
@@ -109,6 +114,7 @@ def host_exporters(context: Context, host: Host) -> list[Exporter]:
     )
     # pg_stat_statements is installed in this database, and covers all databases
     uri = f"{host.address}:{ports.postgresql}/postgres?{_connection_tls_options(context)}"
+    uri += f"&options={quote(format_options(OWN_SETTINGS))}"
     is_delayed = context.inventory.topology.delay_of(host.name)  # the role arrives after the delay
     postgresql = Exporter(
         POSTGRESQL_METRICS,

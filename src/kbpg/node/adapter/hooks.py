@@ -21,6 +21,7 @@ from kbpg.node.adapter.rewind import space_shortage
 from kbpg.node.adapter.rivals import find_rivals
 from kbpg.node.adapter.settings import Settings
 from kbpg.node.extension import Extension
+from kbpg.node.log_marker import LogMarker
 from kbpg.node.monitor import Monitor
 from kbpg.node.probes import Clock
 from kbpg.node.replica import ReplicaMonitor
@@ -70,6 +71,7 @@ def start_extension(ha: Ha, original: Callable[[Patroni], None], patroni: Patron
     else:
         process.extension = Extension(node, Monitor(node, Clock()))
     process.extension.start()
+    LogMarker(node).start()
 
 
 @HOOKS.replaces(Ha, Ha.run_cycle)

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from patroni.__main__ import main
 
-from kbpg.node.adapter import hooks, leases, raft, replica, rewind, site, slots, strict
+from kbpg.node.adapter import hooks, leases, raft, replica, rewind, sessions, site, slots, strict
 from kbpg.node.adapter.features import Feature, Features
 from kbpg.node.adapter.settings import Settings
 from kbpg.node.clock import SteadyTime
@@ -70,6 +70,7 @@ def install_hooks(settings: Settings, *, replica_only: bool) -> None:
 
 def run(command: list[str], *, replica_only: bool) -> None:
     _use_steady_clock()
+    sessions.install()
     install_hooks(Settings.read(command[-1]), replica_only=replica_only)
     sys.argv = command
     main()

@@ -35,6 +35,7 @@ class Probes:
             rf"disconnection: .* user={_SERVICE_ROLE} ",
             r"no action\. I am ",
             r"Lock owner: ",
+            r"kbpg log marker$",
             r"establishing a new patroni \w+ connection",
             r"\S+ - accepting connections$",
         )
