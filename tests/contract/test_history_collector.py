@@ -190,3 +190,48 @@ def test_recorder_resumes_after_a_restart_and_stores_its_last_minute(node, new_h
         recorder.join()
     assert calls(host)[COUNT] == 1
     assert "PgSleep" in {wait.wait_event for wait in read(host).waits(ALWAYS)}
+
+
+def reconfigure(node, collector, action):
+    def loaded_at():
+        return collector.source._fetch("select pg_conf_load_time()")
+
+    before = loaded_at()
+    admin(node, f"alter system {action}")
+    admin(node, "select pg_reload_conf()")
+    assert PATIENTLY.until(lambda: loaded_at() != before)
+    collector.pass_minute()
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("pg_stat_statements.track", "none"), ("compute_query_id", "off"), ("track_activities", "off")],
+)
+def test_a_minute_without_the_collectors_own_statements_is_a_problem(node, collector, name, value):
+    for _ in range(6):  # psycopg now uses prepared statements, which keep their queryid
+        collector.pass_minute()
+    try:
+        reconfigure(node, collector, f"set {name} = '{value}'")
+        verified_at = collector.recording.verified_at
+        collector.pass_minute()
+        assert name in collector.recording.problem
+        assert collector.recording.verified_at == verified_at
+    finally:
+        reconfigure(node, collector, f"reset {name}")
+    assert collector.recording.problem is None
+    assert collector.recording.verified_at > verified_at
+
+
+def test_a_rejected_login_is_a_failure_but_a_stopped_node_is_not(node, new_host):  # noqa: F811
+    stopping = threading.Event()
+    parameters = {**node.parameters, "user": "dropped"}
+    recorder = Recorder("db-1", lambda: Source(parameters, []), new_host().store, stopping)
+    recorder.start()
+    try:
+        assert PATIENTLY.until(lambda: recorder.status.failing_seconds)
+        node.stop()
+        assert PATIENTLY.until(lambda: not recorder.status.failing_seconds)
+    finally:
+        stopping.set()
+        recorder.join()
+        node.start(OPTIONS)

@@ -8,7 +8,6 @@ import typer
 
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
-from kbpg.inventory.harmful_settings import harmful_settings_warning
 from kbpg.needs import NO_SESSION, READ_LOST_FILES
 
 if TYPE_CHECKING:
@@ -26,6 +25,7 @@ RevisionArgument = Annotated[
 @declares(NO_SESSION)
 def check(ctx: typer.Context) -> None:
     """Validate the inventory file. No host is contacted."""
+    from kbpg.inventory.harmful_settings import harmful_settings_warning
     from kbpg.inventory.load import load
     from kbpg.inventory.site_rules import differences_warning
 

@@ -211,7 +211,7 @@ EFFECTS = {
             "max_sync_workers_per_subscription",
             "max_active_replication_origins",
         ),
-        Effect(_is_zero, "kbpg upgrade and kbpg import cannot replicate"),
+        Effect(_is_zero, "upgrades and imports cannot replicate"),
     ),
     "event_triggers": Effect(_is_off, "kbpg upgrade cannot block schema changes"),
     "old_snapshot_threshold": Effect(

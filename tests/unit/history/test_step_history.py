@@ -1,5 +1,6 @@
 """Step 09, and the findings about its collectors."""
 
+import json
 from dataclasses import replace
 
 import pytest
@@ -7,8 +8,10 @@ from tests.fakes import small_cluster
 from tests.fakes.health_scenario import INVENTORY, Scenario
 
 from kbpg.history.agent.settings import RecorderStatus
+from kbpg.history.health.status import STATUS
 from kbpg.history.services.collector import CollectorStatusFact, collector_settings
 from kbpg.history.steps import s09_history
+from kbpg.hosts.host import Output
 from kbpg.inventory.types import METRICS_ROLE
 from kbpg.secret import Secret
 from kbpg.services.docker import HISTORY_CONTAINER
@@ -59,3 +62,21 @@ def test_findings(fact, value, expected):
     scenario = Scenario(INVENTORY + SECTION)
     scenario.say("db-2", fact, value)
     assert [each.id for each in scenario.diagnose().findings if each.id.startswith("history")] == expected
+
+
+@pytest.mark.parametrize(
+    ("status", "outcome"),
+    [
+        ({"verified_seconds": 30}, "ok"),
+        ({"verified_seconds": 3000}, "unknown"),
+        pytest.param({}, "unknown", id="an older collector"),
+        pytest.param({"problem": "refused", "problem_seconds": 900}, "unknown", id="after a restart"),
+        ({"problem": "disk full", "failing_seconds": 60}, "unknown"),
+        ({"problem": "disk full", "failing_seconds": 100}, "failed"),
+    ],
+)
+def test_verifications(context, status, outcome):
+    (fact,) = STATUS.facts(context)
+    parsed = fact.parse(Output(0, json.dumps({"db-1": {"has_sampled": True, **status}})))
+    facts = small_cluster.knowing({name: {fact.key: parsed} for name in context.db_names}, "db-1")
+    assert [each.outcome for each in STATUS.verifications(context, facts)] == [outcome, "unknown", "unknown"]

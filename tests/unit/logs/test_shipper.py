@@ -21,6 +21,7 @@ from kbpg.log_shipping.agent.log_files import HostLogs
 from kbpg.log_shipping.agent.settings import Settings
 from kbpg.log_shipping.agent.shipper import Shipper
 from kbpg.log_shipping.services.shipper import shipper_zip
+from kbpg.services.layout import LOG_SHIPPER
 
 ONE_ROUND = 0.9
 
@@ -126,6 +127,7 @@ class Receiver:
         status = shipper.ship(ONE_ROUND)
         thread.join(HANG_TIMEOUT)
         shipper.close_logs()
+        self.status = status
         return status.error
 
     def _accept(self, crashes):
@@ -207,3 +209,21 @@ def test_the_zip_has_all_that_it_imports(tmp_path):
     (tmp_path / "s.zip").write_bytes(shipper_zip())
     code = "import sys; sys.path.insert(0, 's.zip'); import kbpg.log_shipping.agent.shipper"
     subprocess.run([sys.executable, "-IS", "-c", code], cwd=tmp_path, check=True)
+
+
+@pytest.mark.external
+def test_the_marker_counts_only_once_it_was_read_and_confirmed(receiver, new_shipper, tmp_path, capsys):
+    shipper = new_shipper()
+    assert receiver.serve(shipper) is None
+    assert receiver.status.marker_pending_since
+
+    own = Container(tmp_path, "b", LOG_SHIPPER)
+    own.write(6, capsys.readouterr().err)
+    own.write(7, "ERROR:  sent\n")
+    own.write(8)
+    assert receiver.serve(shipper, crashes=True)
+    assert receiver.status.marker_delivered_at is None
+
+    assert receiver.serve(shipper) is None
+    assert receiver.status.marker_delivered_at
+    assert receiver.status.marker_pending_since is None

@@ -11,6 +11,7 @@ from tests.fakes.syslog_certificates import create_certificates
 from kbpg.errors import InventoryError
 from kbpg.hosts.host import Output
 from kbpg.log_shipping.health import diagnosis
+from kbpg.log_shipping.health.status import verify_shipping
 from kbpg.log_shipping.services.shipper import DeliveryFact
 from kbpg.log_shipping.steps.s10_logs import stages
 from kbpg.services.machine import DockerDaemon, SystemFact
@@ -25,8 +26,8 @@ def shipping(tmp_path):
     return context(f"log_shipping: {{receiver: 192.0.2.1, {files}}}\n")
 
 
-def reported(error=None, lag=10):
-    status = json.dumps({"delivered_until": 1000 - lag, "error": error})
+def reported(error=None, lag=10, **marker):
+    status = json.dumps({"delivered_until": 1000 - lag, "error": error, **marker})
     fact = DeliveryFact()
     return knowing({"db-1": {fact.key: fact.parse(Output(0, f"{status} 1000\n"))}}, "db-1")
 
@@ -72,3 +73,17 @@ def test_a_missing_file_is_an_unmet_requirement(shipping, tmp_path):
 def test_a_certificate_needs_its_key():
     with pytest.raises(InventoryError, match=r"requires log_shipping\.key"):
         context("log_shipping: {receiver: 192.0.2.1, ca: a, certificate: b}\n")
+
+
+@pytest.mark.parametrize(
+    ("status", "outcome"),
+    [
+        ({"marker_delivered_at": 930, "marker_pending_since": 990}, "ok"),
+        ({"marker_delivered_at": 930, "marker_pending_since": 990, "error": "refused"}, "unknown"),
+        ({"marker_delivered_at": 800, "marker_pending_since": 860}, "failed"),
+        ({"marker_delivered_at": 100}, "unknown"),
+        pytest.param({}, "unknown", id="an older shipper"),
+    ],
+)
+def test_verifications(shipping, status, outcome):
+    assert next(verify_shipping(shipping, reported(**status))).outcome == outcome

@@ -62,7 +62,7 @@ class Recording:
             has_baseline = self._entries is not None
             self.store_minute()
             if has_baseline and self.problem is None:
-                self._verify(minute, sample)
+                self._verify(minute)
         self._count_until(sample.at, sample)
 
     def store_minute(self) -> None:
@@ -78,15 +78,13 @@ class Recording:
             for start in range(0, len(without_text), TEXTS_PER_QUERY):
                 self._store.set_texts(self._source.read_texts(without_text[start : start + TEXTS_PER_QUERY]))
 
-    def _verify(self, minute: Minute, sample: Sample) -> None:
+    def _verify(self, minute: Minute) -> None:
         """The collector's own samples are the marker: they take the same way as an application's statements."""
         with self._noting_problem():
-            if not sample.sees_itself:
-                raise AgentError("pg_stat_activity does not show running statements: check track_activities")
+            if not self._source.sees_own_statement():
+                raise AgentError("statements are not visible: check track_activities and compute_query_id")
             if not self._store.has_calls(minute, self._source.role):
-                raise AgentError(
-                    "statements are not counted: check pg_stat_statements.track and compute_query_id"
-                )
+                raise AgentError("statements are not counted: check pg_stat_statements.track")
             self.verified_at = time.monotonic()
 
     def _count_until(self, at: int, sample: Sample) -> None:

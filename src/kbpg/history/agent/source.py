@@ -60,8 +60,7 @@ select pid, application_name, state, backend_type, query_start, wait_event_type,
 _SAMPLE = f"""
 select floor(date_part('epoch', now()))::bigint as at, pg_is_in_recovery() as in_recovery,
        (select sender_host from pg_stat_wal_receiver) as upstream,
-       pg_has_role('pg_read_all_stats', 'usage') as is_permitted,
-       (select state = 'active' from pg_stat_get_activity(pg_backend_pid())) as sees_itself, waits.*
+       pg_has_role('pg_read_all_stats', 'usage') as is_permitted, waits.*
   from (select) as node left join (
     select role, database, queryid, min(query collate "C") as query, wait_event_type, wait_event,
            count(*) as sessions,
@@ -86,6 +85,9 @@ select distinct on (waiter) waiter, blocker, sessions.*
  where blocker <> waiter and (pid is not null or blocker = 0)
  order by waiter, depth desc
 """  # noqa: S608
+_OWN_ACTIVITY = (
+    "select 1 from pg_stat_get_activity(pg_backend_pid()) where state = 'active' and query_id <> 0"
+)
 _EXTENSION = """
 select nspname as schema, string_to_array(extversion, '.')::int[] >= '{1,11}' as has_stats_since
   from pg_extension join pg_namespace n on n.oid = extnamespace
@@ -114,7 +116,6 @@ class Sample:
     at: int
     is_primary: bool
     groups: list[SessionGroup]
-    sees_itself: bool = True
 
 
 class _LenientText(Loader):
@@ -151,7 +152,11 @@ class Source:
             if row.sessions
         ]
         is_standby_leader = node.upstream is not None and node.upstream not in self._site_addresses
-        return Sample(node.at, not node.in_recovery or is_standby_leader, groups, bool(node.sees_itself))
+        return Sample(node.at, not node.in_recovery or is_standby_leader, groups)
+
+    def sees_own_statement(self) -> bool:
+        """It is not prepared, because it would then keep a queryid that new statements no longer get."""
+        return bool(self._connection.execute(_OWN_ACTIVITY, prepare=False).fetchall())
 
     def read_entries(self) -> dict[Statement, Entry]:
         """Return pg_stat_statements without its texts, which are in a file that can be large."""
