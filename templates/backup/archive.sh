@@ -8,6 +8,7 @@
 #   set-aside/  leftover segments that are not in the cluster's history
 #   fetched.N/  segments that restore.sh has downloaded ahead of replay
 #   discarded/  the names of segments that were dropped to keep the disk from filling
+#   writable.N  the agent touches this unless repository N rejects uploads
 set -u
 umask 077
 config=$(dirname "$0")
@@ -61,6 +62,18 @@ must_discard() {
     [ "$(find pg_wal/archive_status "$root/spool" -name '*.ready' -o -size +1000 2> /dev/null | wc -l)" -ge 4 ]
 }
 
+# This node has not tried to upload a file that it spools. So the spool may use most of the reserve, as long as a
+# repository that lacks the file works.
+must_discard_untried() {
+    must_discard || return 1
+    # shellcheck disable=SC2046
+    set -- $(stat -f -c '%a %b %S' pg_wal/)
+    [ $(($1 * $3)) -ge $((RESERVE_BYTES / 2)) ] || return 0
+    for repository in $REPOSITORIES; do
+        stored "$repository" || older_than_a_minute "$root/writable.$repository" || return 1
+    done
+}
+
 discard() {
     echo "WARNING: the disk is almost full: discarding WAL segment $name, which may not be archived" >&2
     mkdir -p "$root/discarded" && touch "$root/discarded/$name" && sync "$root/discarded" "$root" "${root%/*}"
@@ -68,7 +81,7 @@ discard() {
 }
 
 spool() {
-    ! must_discard || discard
+    ! must_discard_untried || discard
     mkdir -p "$root/spool" "$root/set-aside" && sync "$root" "${root%/*}" || exit 1
     target=$root/spool/$name
     [ ! -e "$target" ] || cmp -s "$file" "$target" || target=$root/set-aside/$name.$(date +%s%N)
@@ -116,7 +129,7 @@ while [ -e standby.signal ] && on_current_timeline; do
     ! stored_everywhere || exit 0
     running || spool
     if [ $((waits % 8)) -eq 0 ]; then # these checks start processes
-        if older_than_a_minute "pg_wal/archive_status/$name.ready" || must_discard; then spool; fi
+        if older_than_a_minute "pg_wal/archive_status/$name.ready" || must_discard_untried; then spool; fi
     fi
     waits=$((waits + 1))
     sleep 0.5

@@ -32,10 +32,10 @@ def executable(name, text):
     (host.CONFIG / name).chmod(0o755)
 
 
-def set_disk(free, reserve=5):
+def set_disk(free, reserve=5, least=0):
     executable("stat", f"#!/bin/sh\necho {free} 100 4096\n")
     (host.CONFIG / "archive.env").write_text(
-        f"REPOSITORIES='1 2'\nRESERVE_PERCENT={reserve}\nRESERVE_BYTES=0\n"
+        f"REPOSITORIES='1 2'\nRESERVE_PERCENT={reserve}\nRESERVE_BYTES={least * 4096}\n"
     )
 
 
@@ -269,3 +269,25 @@ def test_wal_is_discarded_only_if_a_failing_archive_fills_the_disk(spool, change
         make_ready(segment(5 + number))
     assert run(f"pg_wal/{case['name']}")[0] == code
     assert [each.name for each in spool.files("discarded")] == [NAME] * discarded
+
+
+@pytest.mark.parametrize(
+    ("free", "marker", "stored", "kept"),
+    [
+        pytest.param(4, None, False, True, id="the repository works"),
+        pytest.param(4, (0, 0), False, False, id="it hangs, or the agent is down"),
+        pytest.param(4, None, True, False, id="only the failing one lacks it"),
+        pytest.param(1, None, False, False, id="the disk is full"),
+    ],
+)
+def test_a_replica_below_the_reserve_keeps_what_can_be_uploaded(spool, free, marker, stored, kept):
+    set_disk(free, least=4)
+    add_waiting(*map(segment, range(6, 13)))
+    (host.DATA / "standby.signal").touch()
+    spool.path("", "writable.1").touch()
+    os.utime(spool.root / "writable.1", marker)
+    if stored:
+        spool.mark_stored(NAME, 1)
+    while_waiting("touch pg_wal/00000002.history")
+    assert run() == (0, [])
+    assert (len(spool.files()), len(spool.files("discarded"))) == (kept, not kept)

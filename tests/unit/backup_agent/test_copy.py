@@ -8,7 +8,6 @@ from tests.fakes.agent_host import SIZE, STAMP, STANZA, backup, data, history, r
 
 from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent import datadirs, recovery
-from kbpg.backup.agent.catalog import Catalog
 from kbpg.backup.agent.instance import Instance
 from kbpg.backup.agent.planner import RecoveryPlan
 from kbpg.backup.agent.sources import WalSources
@@ -64,7 +63,8 @@ def recover(monkeypatch, reached, **target):
         monkeypatch.setattr(recovery, name, lambda *_: None)
     monkeypatch.setattr(recovery, "_correct_timeline_history", lambda copy: history(2, (1, reached)))
     copy = SimpleNamespace(query_column=lambda query: [] if "pg_database" in query else [None])
-    sources = SimpleNamespace(catalog=Catalog([backup(0)]), stanza=STANZA)
+    sources = WalSources(STANZA)
+    sources.catalog.backups = [backup(0)]
     return recovery.recover(copy, sources, RecoveryPlan("b0", 1, 1, 1, **target), print)
 
 

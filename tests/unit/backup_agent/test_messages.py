@@ -21,6 +21,7 @@ RELEASED = [
     (messages.Expire(0), "expire 0", None),
     (messages.RecordPredecessor("77"), "record-predecessor 77", None),
     (messages.RepairArchive(), "repair", None),
+    (messages.FindLostInfoFiles(2), "find-lost-info 2", None),
     (messages.FlushWal(), "flush", None),
     (messages.CompareWithArchive(9), "compare-with-archive 9", None),
     (messages.RunRestoreTest(), "prove", None),

@@ -50,8 +50,9 @@ restoring.WalSources.from_all_sources = lambda stanza, down: SimpleNamespace(
     stanza=stanza,
     repos=[],
     errors=["repository 1: no route"],
+    backup_of=lambda plan: SimpleNamespace(incomplete=None),
     add_partial_segments=lambda: None,
-    catalog=SimpleNamespace(newest_timeline=lambda: 3, history=lambda _: None),
+    catalog=SimpleNamespace(backups=[], newest_timeline=lambda: 3, history=lambda _: None),
     planner=SimpleNamespace(
         plan=lambda target, timeline, now: planner.RecoveryPlan(target.value, 1, 100, timeline, now.lsn),
         end_of_wal=lambda _: SimpleNamespace(lsn=9),
@@ -64,6 +65,7 @@ def recover(copy, sources, plan, progress):
     copy.path.mkdir()
     return dict(backup=plan.backup, timeline=1, lsn="0/8", last_commit=None, invalid_databases=[])
 
+restoring.choose_intact_backup = lambda sources, choose: choose()
 restoring.recover = recover
 sys.exit(commands.main())
 """

@@ -6,7 +6,7 @@ import pytest
 from tests.fakes.agent_host import STANZA, configure
 
 from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import host, repository
+from kbpg.backup.agent import host, info_files, repository
 from kbpg.backup.agent.catalog import OTHER_KEY
 from kbpg.backup.agent.cluster import LocalStatus
 from kbpg.backup.agent.repository import Repo
@@ -48,6 +48,7 @@ def test_a_hanging_or_empty_repository_hides_no_other(disk, monkeypatch):
     monkeypatch.setattr(repository, "run_pgbackrest", run)
     monkeypatch.setattr(Repo, "create_stanza", lambda repo: created.append(repo.number))
     monkeypatch.setattr(RepoSchedule, "expire_and_back_up_if_due", lambda *_: None)
+    monkeypatch.setattr(info_files, "save_copies", lambda repo: None)
     scheduler.tick(LocalStatus(True, 1, 0))
     scheduler._worker.join()
     state = host.read_state("state")

@@ -11,6 +11,7 @@ from tests.fakes.health_scenario import INVENTORY, Scenario
 from tests.fakes.small_cluster import context
 from tests.unit.health.test_status_answers import POOLER, QueryBatch
 
+from kbpg.backup.health.promises import verifications
 from kbpg.backup.health.queries import RepositorySpaceFact, repository_space_queries
 from kbpg.backup.services.archiver import Archiver, ArchiverFact
 from kbpg.backup.services.backup_state import ArchiveState, BackupStateFact
@@ -255,3 +256,35 @@ def test_the_second_backup_container_is_known():
     with pytest.raises(UsageError) as caught:
         select_sources(context(BACKUP), ["db-1"], [name])
     assert "postgresql.mounts" in caught.value.hint
+
+
+def state_with_verdict(agent, tmp_path, age=0, stanza="kb-7", **verdict):
+    agent()
+    verdict = {"subject": "backups", "repository": 1, "time": datetime.now(UTC).timestamp() - age} | verdict
+    record = {"stanza": stanza, "configuration": "c", "verdict": verdict}
+    (tmp_path / "backup/state/verified-backups-1.json").write_text(json.dumps(record))
+    (tmp_path / "backup/state/verified-last-segment-1.json").write_text("{")
+    return agent(configuration="c", backups=[backup(2), backup(4)])
+
+
+@pytest.mark.parametrize(
+    ("verdict", "outcome", "remedy"),
+    [
+        ({}, "ok", ""),
+        ({"age": 7200}, "unknown", ""),
+        ({"stanza": "kb-6"}, "unknown", ""),
+        ({"time": float("nan")}, "unknown", ""),
+        ({"obstacle": "no response"}, "unknown", ""),
+        ({"problem": "bundle/1 is missing"}, "failed", "{kbpg} backup --full"),
+        ({"problem": "archive.info and its copy are missing"}, "failed", "{kbpg} backup repair --yes"),
+    ],
+)
+def test_only_a_recent_verdict_on_this_cluster_counts(agent, tmp_path, verdict, outcome, remedy):
+    restore, recording = verifications("db-1", 1, state_with_verdict(agent, tmp_path, **verdict))
+    assert (restore.outcome, restore.remedy, recording.outcome) == (outcome, remedy, "unknown")
+
+
+def test_an_older_backup_with_damaged_files_is_a_notice(agent, tmp_path):
+    state = state_with_verdict(agent, tmp_path, incomplete={"2F": "bundle/1 is missing"})
+    assert [each.usable for each in state.own_stanza.backups] == [False, True]
+    assert [(each.id, each.severity.name) for each in findings(state)] == [("backup-damaged", "NOTICE")]

@@ -16,6 +16,7 @@ from kbpg.backup.agent.catalog import SOURCE_REPLICA, SeenBackup
 from kbpg.backup.agent.repository import Repo, page_error_options, run_pgbackrest, run_with_progress
 from kbpg.backup.agent.schedule import full_backups_to_keep
 from kbpg.backup.agent.spool import local_history, ready_files
+from kbpg.backup.agent.verification import verified_backups
 
 BALLAST, BALLAST_SIZE = "reserved-space", 2 << 20
 """A file whose space is freed to expire a full repository: pgBackRest rewrites its index before it frees anything."""
@@ -45,6 +46,8 @@ def take_backup(repo: Repo, kind: str, progress: Progress = lambda phase, percen
     """Take a `full` or `incr` backup, apply the retention policy, and return the backup."""
     _ensure_stanza(repo)
     with _hold_backup_lock():
+        if kind != "full" and any(each.incomplete for each in verified_backups(repo)[-1:]):
+            kind = "full"
         if not _back_up_from_replica(repo, kind, progress):
             _run_backup(repo, kind, progress)
         backups = repo.backups()
@@ -105,7 +108,10 @@ def apply_retention(repo: Repo, before: Sequence[SeenBackup], keep_full: int = 0
     """Like `expire`, for a caller that holds the backup lock and has listed the backups."""
     status = _require_primary()
     oldest = datetime.now(UTC) - timedelta(seconds=host.settings().keep)
-    count = full_backups_to_keep(before, local_history(status.timeline), oldest, keep_full)
+    history = local_history(status.timeline)
+    count = full_backups_to_keep(before, history, oldest, keep_full)
+    if count < sum(each.kind == "full" for each in before):  # the last intact backup may be among the rest
+        count = full_backups_to_keep(verified_backups(repo), history, oldest, keep_full)
     kept = [each.started for each in before if each.kind == "full"][-count:]
     expired = [each.label for each in before if each.started < kept[0]]
     if expired:

@@ -42,6 +42,7 @@ class SeenBackup:
 
     `error`: it contains pages with invalid checksums. `proven` is when it last passed a restore test, which took
     `proof_seconds`; `damaged` is why it failed one. `replica` is None if it was read from the primary.
+    `references` are the backups that it depends on, and `incomplete` is why the repository cannot deliver its files.
     """
 
     label: str
@@ -60,6 +61,8 @@ class SeenBackup:
     start_lsn: int = 0
     start_segment: str = ""
     replica: str | None = None
+    references: tuple[str, ...] = ()
+    incomplete: str | None = None
 
     @classmethod
     def parse(cls, info: Mapping[str, Any]) -> SeenBackup:
@@ -85,12 +88,13 @@ class SeenBackup:
             start_lsn=parse_lsn(info["lsn"].get("start") or info["lsn"]["stop"]),
             start_segment=str(info["archive"].get("start") or ""),
             replica=annotations.get(SOURCE_REPLICA),
+            references=tuple(map(str, info.get("reference") or ())),
         )
 
     @property
     def usable(self) -> bool:
         """Return whether nothing is known to be wrong with it."""
-        return not self.error and not self.damaged
+        return not (self.error or self.damaged or self.incomplete)
 
     @property
     def earliest_recovery_target(self) -> datetime:

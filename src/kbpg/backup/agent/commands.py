@@ -10,6 +10,7 @@ from kbpg.backup.agent import (
     cluster,
     datadirs,
     host,
+    info_files,
     messages,
     promotion,
     replica_restore,
@@ -23,6 +24,7 @@ from kbpg.backup.agent.restore_test import run_test
 from kbpg.backup.agent.scheduler import request_poll
 from kbpg.backup.agent.service import Service
 from kbpg.backup.agent.spool import Spool
+from kbpg.backup.agent.verification import verify_and_store
 
 JOB_WAIT = 5.0
 """Seconds that a command waits for a job before it reports progress."""
@@ -37,6 +39,7 @@ def _take_backup(request: messages.TakeBackup) -> messages.BackupTaken:
         backup = backups.take_backup(repo, request.type, job.report)
         taken.append(repo.backup_details(backup.label))
         corrupt.update(backups.corrupt_relations(repo, backup))
+        verify_and_store(repo)
 
     for_each_repo(back_up)
     return messages.BackupTaken(taken[-1], sorted(corrupt))
@@ -84,6 +87,10 @@ def _expire(request: messages.Expire) -> list[str]:
     return expired
 
 
+def _find_lost_info_files(request: messages.FindLostInfoFiles) -> list[messages.LostInfoFile]:
+    return list(info_files.find_lost(Repo(request.repository, host.own_stanza())))
+
+
 def _record_predecessor(request: messages.RecordPredecessor) -> None:
     for_each_repo(lambda repo: repo.push_marker(backups.PREDECESSOR + request.identifier))
 
@@ -107,6 +114,7 @@ HANDLERS = by_command(
     messages.Expire.handled_by(_expire),
     messages.RecordPredecessor.handled_by(_record_predecessor),
     messages.RepairArchive.handled_by(lambda _: uploader.repair_conflicts()),
+    messages.FindLostInfoFiles.handled_by(_find_lost_info_files),
     messages.FlushWal.handled_by(lambda _: uploader.flush()),
     messages.CompareWithArchive.handled_by(lambda request: compare_with_archive(request.replayed_lsn)),
     messages.RunRestoreTest.handled_by(lambda _: _run_restore_test_now()),

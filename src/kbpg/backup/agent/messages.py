@@ -6,11 +6,12 @@ keep their names, and a new field needs a default. templates/host/cutover-guard.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal, NamedTuple
 
 from kbpg.agent.protocol import Reply, Request
+from kbpg.backup.agent.catalog import SeenBackup
 from kbpg.backup.agent.planner import RecoveryPlan, Target
 
 LONG_TIMEOUT = 7 * 86400.0
@@ -20,6 +21,10 @@ RUNNING = "running"
 DONE = "done"
 FAILED = "failed"
 INTERRUPTED = "interrupted"
+BACKUPS = "backups"
+LAST_SEGMENT = "last-segment"
+NO_BACKUP_YET = "there is no backup yet"
+InfoKind = Literal["archive", "backup"]
 
 
 class BackupRequest(Request[Reply]):
@@ -107,6 +112,31 @@ class RunJob(BackupRequest[None]):
 
 
 @dataclass(frozen=True)
+class Verdict:
+    """The result of verifying a repository's `BACKUPS` or its `LAST_SEGMENT`, at a Unix `time`.
+
+    `problem` is why that failed, and `obstacle` why it could not run. `incomplete` has the problem of each backup
+    with damaged files, by label, even if a newer backup has replaced it.
+    """
+
+    subject: str
+    repository: int
+    time: float
+    problem: str | None = None
+    obstacle: str | None = None
+    incomplete: Mapping[str, str] = field(default_factory=dict)
+    damaged_segments: Sequence[str] = ()
+
+    def mark(self, backups: Iterable[SeenBackup]) -> list[SeenBackup]:
+        return [
+            replace(each, incomplete=self.incomplete[each.label])
+            if each.repository == self.repository and each.label in self.incomplete
+            else each
+            for each in backups
+        ]
+
+
+@dataclass(frozen=True)
 class BackupListing:
     """`info` is pgBackRest's own JSON. `window` and `gaps` are as in docs/json.md."""
 
@@ -115,6 +145,7 @@ class BackupListing:
     spooled: int
     window: Sequence[Mapping[str, str | None]]
     gaps: Sequence[Mapping[str, str | None]]
+    verdicts: Sequence[Verdict] = ()
 
 
 class ListBackups(BackupRequest[BackupListing]):
@@ -190,6 +221,25 @@ class ArchiveRepair:
 class RepairArchive(BackupRequest[ArchiveRepair]):
     command = "repair"
     timeout = 3600.0
+
+
+@dataclass(frozen=True)
+class LostInfoFile:
+    """`content` is that of the state file `copy_name`, in Base64; empty if this host has no copy."""
+
+    repository: int
+    stanza: str
+    kind: InfoKind
+    copy_name: str
+    content: str
+
+
+@dataclass(frozen=True)
+class FindLostInfoFiles(BackupRequest[list[LostInfoFile]]):
+    command = "find-lost-info"
+    arguments = ("repository",)
+
+    repository: int
 
 
 class FlushWal(BackupRequest[None]):
@@ -274,7 +324,7 @@ class RestoreGoal:
 class PlannedRestore:
     """`size` is the bytes needed on the data disk, and `timeline` the cluster's newest one.
 
-    `down` are the repositories not to wait for again, and `skipped` their errors.
+    `down` are the repositories not to wait for again, and `skipped` their errors and the damaged backups.
     """
 
     plan: RecoveryPlan

@@ -181,9 +181,11 @@ class Planner:
         older = list(filter(precedes, self.catalog.backups_on(history)))
         allowed = [each for each in older if each.usable or (target.allow_damaged and not each.damaged)]
         if allowed:
-            return max(allowed, key=lambda each: each.stop_lsn)
-        if any(not each.damaged for each in older):
+            return max(allowed, key=lambda each: (not each.incomplete, each.stop_lsn))
+        if any(not (each.damaged or each.incomplete) for each in older):
             raise AgentError(f"every backup before {target} has corrupt pages; --allow-damaged restores one")
+        if any(not each.damaged for each in older):
+            raise AgentError(f"every backup before {target} has damaged files; --allow-damaged tries one")
         if older:
             raise AgentError(f"every backup before {target} has failed its restore test")
         earliest = format_time(min(each.earliest_recovery_target for each in self.catalog.backups))

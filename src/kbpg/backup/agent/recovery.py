@@ -56,12 +56,7 @@ def recover(
 
     `copy_files` provides a backup that is in no repository.
     """
-    backup = next(
-        (b for b in sources.catalog.backups if (b.label, b.repository) == (plan.backup, plan.repository)),
-        None,
-    )
-    if backup is None:
-        raise AgentError("; ".join([f"backup {plan.backup} is no longer available", *sources.errors]))
+    backup = sources.backup_of(plan)
     history = sources.catalog.history(plan.timeline)
     if copy_files:
         copy_files(copy, backup, progress)

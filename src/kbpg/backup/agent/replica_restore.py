@@ -17,6 +17,7 @@ from pathlib import Path
 from kbpg.agent.codec import from_json, to_json
 from kbpg.agent.protocol import AgentError, describe_error
 from kbpg.backup.agent import cluster, datadirs, host
+from kbpg.backup.agent.backup_choice import choose_intact_backup
 from kbpg.backup.agent.catalog import Catalog, SeenBackup
 from kbpg.backup.agent.instance import Instance
 from kbpg.backup.agent.messages import DONE, FAILED, REQUESTED, RUNNING, ReplicaRestore
@@ -150,7 +151,7 @@ def _restore_newest_backup() -> str:
     # The name of a stanza includes the system identifier, so these can only be this cluster's backups
     sources = WalSources(f"{host.settings().cluster}-{primary.identifier}")
     sources.add_repositories(repos(sources.stanza))
-    backup = choose_backup(sources.catalog, primary)
+    backup = choose_intact_backup(sources, lambda: choose_backup(sources.catalog, primary))
     repo = Repo(backup.repository, sources.stanza)
     _require_same_tablespaces(repo, backup, primary)
     await_leaving_synchronous_set()

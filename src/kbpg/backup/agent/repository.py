@@ -14,7 +14,7 @@ import signal
 import subprocess
 import tempfile
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 
 from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent import cluster, host, parallelism, sftp_relay
-from kbpg.backup.agent.catalog import OTHER_KEY, SeenBackup
+from kbpg.backup.agent.catalog import DISK_FULL, OTHER_KEY, SeenBackup
 from kbpg.meter import StallTimer
 from kbpg.wait import Poll
 from kbpg.wal import is_segment
@@ -51,6 +51,15 @@ PROGRESS = re.compile(r"\((?:[^()]*, )?[0-9.]+[KMGT]?i?B, ([0-9.]+)%\)")
 """The percentage done, which pgBackRest logs with each file."""
 OTHER_VERSION = re.compile(r"expected value '(\S+)' for greeting key 'version' but got '(\S+)'")
 """pgBackRest's protocol requires the same version at both ends."""
+_DAMAGE = re.compile(
+    r"^\[0(26|29|55|95)\]|^\[(Checksum|Format|FileMissing|Crypto)Error\]"
+    r"|[Pp]ermission denied|Input/output error|InvalidObjectState|BlobArchived"
+)
+"""pgBackRest's errors about a file's content or absence, by number and by name, and the storage's refusals."""
+_NO_DAMAGE = re.compile(
+    rf"{DISK_FULL}|certificate|TLS|HTTP response|/etc/p|for write|unable to (create|write)"
+)
+"""The same errors can come from the connection, or from this host's own files."""
 
 
 class PgBackRestError(AgentError):
@@ -63,6 +72,21 @@ class PgBackRestError(AgentError):
 
 class LockBusy(PgBackRestError):
     """pgBackRest does not wait for its locks. On a repository server, any node may be holding them."""
+
+
+class CorruptFile(AgentError):
+    """A file in a repository is missing, fails its checksum, or cannot be decrypted."""
+
+
+def is_damage(error: Exception) -> bool:
+    """Return whether the repository has responded, and a file in it is at fault."""
+    if isinstance(error, CorruptFile):
+        return True
+    return (
+        isinstance(error, AgentError)
+        and bool(_DAMAGE.search(str(error)))
+        and not _NO_DAMAGE.search(str(error))
+    )
 
 
 def _error_for(code: int, output: str) -> PgBackRestError:
@@ -252,6 +276,16 @@ class Repo:
     def _lock_path(self) -> Path:
         return host.CONFIG / f"repo{self.number}.lock"
 
+    @property
+    def type(self) -> str:
+        """The repository's type in the inventory."""
+        if self.number == host.settings().streamed:
+            return "host"
+        found = re.search(
+            r"^repo\d+-type=(\w+)$", self._config_path.read_text(encoding="utf-8"), re.MULTILINE
+        )
+        return found[1] if found else "directory"
+
     def argv(self, action: str, *options: str, level: str = "warn") -> list[str]:
         argv = ["pgbackrest", f"--config={self._config_path}", f"--log-level-console={level}"]
         if self.stanza and not action.startswith("repo-"):
@@ -326,7 +360,7 @@ class Repo:
         for stanza in found:
             for each in stanza["repo"]:
                 if each["status"]["code"] == UNREADABLE:
-                    raise AgentError(_why_unreadable(stanza["name"], each))
+                    raise _why_unreadable(stanza["name"], each)
         return found
 
     def backups(self) -> list[SeenBackup]:
@@ -378,6 +412,20 @@ class Repo:
                 found[name] = ArchivedFile(f"{directory}/{path}", file["time"], checksum, file["size"])
         return found
 
+    def list_tree(self, directory: str) -> dict[str, ArchivedFile]:
+        """List all files below a directory, by their relative paths."""
+        listed = json.loads(
+            run_pgbackrest(self.argv("repo-ls", PATIENT, "--recurse", "--output=json", directory))
+        )
+        return {
+            path: ArchivedFile(f"{directory}/{path}", file["time"], "", file["size"])
+            for path, file in listed.items()
+            if file["type"] == "file"
+        }
+
+    def is_empty(self, directory: str) -> bool:
+        return not self._run_short_command("repo-ls", directory).strip()
+
     def list_wal_archive(self) -> dict[str, ArchivedFile]:
         return self.list_files(f"archive/{self.stanza}", recurse=True)
 
@@ -394,6 +442,24 @@ class Repo:
         """Return a file's content, decrypted unless `raw`."""
         return run_pgbackrest(self.argv("repo-get", PATIENT, *(["--raw"] if raw else []), file.path))
 
+    def read_lines(self, file: ArchivedFile, *, raw: bool = False) -> Generator[bytes, None, None]:
+        """Like `read`, for a file that may be large. Closing the generator ends the download."""
+        options = ["--buffer-size=64KiB", "--log-level-stderr=error", *(["--raw"] if raw else [])]
+        argv = self.argv("repo-get", PATIENT, *options, file.path, level="off")
+        with subprocess.Popen(
+            argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+        ) as process:
+            deadline = threading.Timer(TRANSFER_TIMEOUT, process.kill)
+            deadline.daemon = True
+            deadline.start()
+            try:
+                yield from process.stdout or ()  # closing the generator closes the pipe
+            finally:
+                errors = process.communicate()[1]
+                deadline.cancel()
+        if process.returncode:
+            raise _error_for(process.returncode, errors.decode(errors="replace"))
+
     def download(self, file: ArchivedFile, target: Path) -> None:
         """Write a WAL segment to `target` and verify its checksum.
 
@@ -406,7 +472,7 @@ class Repo:
             target.write_bytes(content)
         if file.checksum and checksum_of(target) != file.checksum:
             target.unlink()
-            raise AgentError(f"{file.path} in repository {self.number} is corrupt")
+            raise CorruptFile(f"{file.path} in repository {self.number} is corrupt")
 
     def remove(self, file: ArchivedFile) -> None:
         """Delete a file. pgBackRest 2.55 cannot do that through a repository server."""
@@ -490,17 +556,23 @@ def unreachable_repositories(info: Sequence[Mapping[str, Any]]) -> set[int]:
     return {repo["key"] for each in info for repo in each["repo"] if repo["status"]["code"] == UNREADABLE}
 
 
-def _why_unreadable(stanza: str, repository: Mapping[str, Any]) -> str:
+def _why_unreadable(stanza: str, repository: Mapping[str, Any]) -> AgentError:
     message = repository["status"]["message"]
+    if missing := re.match(r"\[FileMissingError\] unable to load info file '([^']+)'", message):
+        return CorruptFile(f"{missing[1]} and its copy are missing")
     if "unable to load info file" not in message or not re.search("CryptoError|FormatError", message):
-        return " ".join(_reword(message).split())
+        return AgentError(" ".join(_reword(message).split()))
+    if "archive.info" in message:  # backup.info is read first, with the same key
+        return CorruptFile(f"archive/{stanza}/archive.info and its copy are corrupt")
+    if "cipher header missing" in message:
+        return CorruptFile(f"backup/{stanza}/backup.info and its copy are truncated")
     if repository.get("cipher") == "none":
         how = "are encrypted, and backup.encrypt is false"
     elif "cipher header invalid" in message:
         how = "are not encrypted, and backup.encrypt is true"
     else:
         how = OTHER_KEY
-    return (
+    return CorruptFile(
         f"the backups of {stanza} in this repository {how}: supply their BACKUP_KEY, choose another path in "
         "backup.repositories, or remove them yourself"
     )

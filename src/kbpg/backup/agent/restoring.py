@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
@@ -11,6 +12,7 @@ from datetime import UTC, datetime
 from kbpg.agent.codec import from_json
 from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent import cluster, datadirs, host, partial, promotion, tablespaces
+from kbpg.backup.agent.backup_choice import choose_intact_backup, pass_over
 from kbpg.backup.agent.catalog import EPOCH, Cutover, Position, SeenBackup
 from kbpg.backup.agent.delayed import PausedReplica
 from kbpg.backup.agent.instance import Instance
@@ -32,12 +34,20 @@ from kbpg.backup.agent.messages import (
     RestoreTest,
     WalEnd,
 )
-from kbpg.backup.agent.planner import Target
-from kbpg.backup.agent.recovery import recover, start_new_timeline, with_disk_space_guard
-from kbpg.backup.agent.repository import Repo, combined_info, repos, unreachable_repositories
+from kbpg.backup.agent.planner import RecoveryPlan, Target
+from kbpg.backup.agent.recovery import Progress, recover, start_new_timeline, with_disk_space_guard
+from kbpg.backup.agent.repository import (
+    PgBackRestError,
+    Repo,
+    combined_info,
+    is_damage,
+    repos,
+    unreachable_repositories,
+)
 from kbpg.backup.agent.sources import WalSources
 from kbpg.backup.agent.spool import Spool
 from kbpg.backup.agent.uploader import HEARTBEAT_INTERVAL
+from kbpg.backup.agent.verification import verify_and_store
 from kbpg.wait import Poll
 from kbpg.wal import format_lsn
 
@@ -65,11 +75,19 @@ def _starting_point(goal: RestoreGoal, down: Collection[int] = ()) -> tuple[WalS
 
 
 def list_backups() -> BackupListing:
-    """Return the backups of all clusters of this name, and this cluster's recovery window."""
-    info, status = combined_info(), cluster.local_status()
+    """Return the backups of all clusters of this name, and this cluster's recovery window after a verification."""
+    with ThreadPoolExecutor() as pool:
+        verifications = [pool.submit(verify_and_store, repo, reread=True) for repo in repos()]
+        info = combined_info()
+    verdicts = [each.result() for each in verifications]
+    status = cluster.local_status()
     # The last byte written: after a WAL switch, the next segment does not exist yet
     now = Position(status.timeline, status.lsn - 1, datetime.now(UTC)) if status and status.primary else None
     sources = _wal_sources(has_primary=now is not None, down=unreachable_repositories(info))
+    for verdict in verdicts:
+        sources.catalog.backups = verdict.mark(sources.catalog.backups)
+        for name in verdict.damaged_segments:
+            sources.discount_segment(name)
     timeline = now.timeline if now else sources.catalog.newest_timeline()
     window = sources.planner.recovery_window(timeline, now)
     return BackupListing(
@@ -78,6 +96,7 @@ def list_backups() -> BackupListing:
         spooled=len(Spool(sources.stanza).files()),
         window=[{"from": start.isoformat(), "to": end.isoformat() if end else None} for start, end in window],
         gaps=list(sources.planner.describe_gaps(timeline, now)),
+        verdicts=verdicts,
     )
 
 
@@ -107,21 +126,36 @@ def _require_same_major_version(repo: Repo) -> None:
 
 def plan_restore(goal: RestoreGoal) -> PlannedRestore:
     """Return the recovery plan, the bytes that it needs on the data disk, and the repositories it had to skip."""
-    sources, replica = _starting_point(goal)
+    sources, _ = _starting_point(goal)
     if goal.stanza and sources.repos:
         _require_same_major_version(sources.repos[0])
-    now = None
-    if goal.now:
-        now = Position(goal.now.timeline, goal.now.lsn, datetime.fromisoformat(goal.now.time))
-    timeline = now.timeline if now else sources.catalog.newest_timeline()
-    try:
-        found = sources.planner.plan(goal.target, timeline, now)
-    except AgentError as error:
-        reason = str(error).replace("the oldest backup", "the replica's position") if replica else str(error)
-        raise AgentError("; ".join([reason, *sources.errors])) from error
+    timeline = goal.now.timeline if goal.now else sources.catalog.newest_timeline()
+    found = _plan(sources, goal, timeline)
     size = max(found.size - tablespaces.bytes_on_mounts(), 0)
     down = [repo.number for repo in repos(sources.stanza) if repo not in sources.repos]
     return PlannedRestore(plan=found, size=size, timeline=timeline, down=down, skipped=sources.errors)
+
+
+def _plan(sources: WalSources, goal: RestoreGoal, timeline: int) -> RecoveryPlan:
+    now = None
+    if goal.now:
+        now = Position(goal.now.timeline, goal.now.lsn, datetime.fromisoformat(goal.now.time))
+    plans = []
+
+    def choose() -> SeenBackup:
+        plans.append(sources.planner.plan(goal.target, timeline, now))
+        return sources.backup_of(plans[-1])
+
+    try:
+        backup = choose() if goal.replica else choose_intact_backup(sources, choose)
+    except AgentError as error:
+        reason = (
+            str(error).replace("the oldest backup", "the replica's position") if goal.replica else str(error)
+        )
+        raise AgentError("; ".join([reason, *sources.errors])) from error
+    if backup.incomplete and not goal.target.allow_damaged:
+        raise AgentError(f"backup {backup.label} is damaged: {backup.incomplete}; --allow-damaged tries it")
+    return plans[-1]
 
 
 def is_archiving(stanza: str) -> bool:
@@ -185,7 +219,7 @@ def run_restore(request: RestoreCopy) -> Recovered:
         sources, replica = _starting_point(request, request.down)
         plan = request.plan
         if replica is None:
-            return recover(copy, sources, plan, progress)
+            return _recover_from_any_backup(copy, sources, request, progress)
         replica.require_before(
             Target("time", plan.time) if plan.time else Target("lsn", format_lsn(plan.lsn + 1))
         )
@@ -193,6 +227,25 @@ def run_restore(request: RestoreCopy) -> Recovered:
     except BaseException:
         datadirs.force_delete_copy(copy.path)
         raise
+
+
+def _recover_from_any_backup(
+    copy: Instance, sources: WalSources, request: RestoreCopy, progress: Progress
+) -> Recovered:
+    """Only a restore reads every byte of a backup. If that reveals damage, continue with the next older one."""
+    plan = request.plan
+    while True:
+        try:
+            return recover(copy, sources, plan, progress)
+        except PgBackRestError as error:
+            if not is_damage(error):
+                raise
+            pass_over(sources, sources.backup_of(plan), str(error))
+            host.log(f"could not restore {sources.errors[-1]}")
+            plan = _plan(sources, request, request.timeline)
+            if sources.backup_of(plan).incomplete:
+                raise
+        datadirs.force_delete_copy(copy.path)
 
 
 def run_partial_load_job(request: LoadSelection) -> Loaded:

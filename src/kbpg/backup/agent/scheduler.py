@@ -11,7 +11,7 @@ from typing import Any
 
 from kbpg.agent.codec import from_json
 from kbpg.agent.protocol import AgentError, describe_error
-from kbpg.backup.agent import backups, cluster, datadirs, host
+from kbpg.backup.agent import backups, cluster, datadirs, host, info_files
 from kbpg.backup.agent.catalog import SeenBackup
 from kbpg.backup.agent.cluster import LocalStatus
 from kbpg.backup.agent.jobs import Job
@@ -129,6 +129,8 @@ class BackupScheduler:
         self._seen: tuple[object, ...] = ()
         self._schedules: dict[Repo, RepoSchedule] = {}
         self._worker: Thread | None = None
+        self._copied: dict[Repo, list[SeenBackup]] = {}
+        self.backups: dict[Repo, list[SeenBackup]] = {}
 
     def tick(self, status: LocalStatus | None) -> None:
         """Poll if it is time, or if the role, the timeline or the settings have changed."""
@@ -137,6 +139,7 @@ class BackupScheduler:
         seen, requested = (status.primary, status.timeline, host.settings()), host.STATE / "poll"
         if seen != self._seen:
             self._seen, self._schedules = seen, {}
+            self._copied = {}
         elif time.monotonic() < self._next_poll and not requested.exists():
             return
         requested.unlink(missing_ok=True)
@@ -151,7 +154,7 @@ class BackupScheduler:
             host.write_state("state", {**state, "error": str(error), "info": []})
             self._schedules = {}
             return
-        taken = _backups_by_repository(info)
+        taken = self.backups = _backups_by_repository(info)
         if status.primary:
             state |= self._run_primary_tasks(taken, local_history(status.timeline), idle=idle)
         if len(taken) == seen[2].repositories and not any(
@@ -159,6 +162,9 @@ class BackupScheduler:
         ):
             self._next_poll = time.monotonic() + POLL_INTERVAL
         host.write_state("state", {**state, "error": "", "info": info})
+        for repo in (each for each in taken if taken[each] != self._copied.get(each)):
+            info_files.save_copies(repo)
+            self._copied[repo] = taken[repo]
 
     def _poll(self, *, create: bool) -> list[dict[str, Any]]:
         info = combined_info()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import signal
 import sys
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from threading import Thread
@@ -13,10 +14,12 @@ from kbpg.agent.protocol import AgentError, describe_error
 from kbpg.backup.agent import cluster, datadirs, host, promotion
 from kbpg.backup.agent.catchup import fetch_removed_wal
 from kbpg.backup.agent.cluster import LocalStatus
+from kbpg.backup.agent.disk_reserve import MARKER_LIFETIME, WriteProbe, discard_spooled_wal
 from kbpg.backup.agent.replica_backup import FileServer
 from kbpg.backup.agent.scheduler import BackupScheduler, request_poll, schedule_restore_test
 from kbpg.backup.agent.spool import Spool, file_age
 from kbpg.backup.agent.uploader import Uploader, clean_spool
+from kbpg.backup.agent.verifier import Verifier
 from kbpg.wait import Poll
 
 STATUS_INTERVAL = 5.0
@@ -33,13 +36,19 @@ class Service:
         self._leftovers = datadirs.interrupted_discards()
         self._catching_up = False
         self._discarded = ""
+        self._started = time.monotonic()
 
     def run(self, part: str) -> None:
         """Run `all` tasks, only the `backups`, or the `rest`; `tablespaces` explains why they may be split."""
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-        tasks: list[Task] = [BackupScheduler().tick, FileServer().tick] if part != "rest" else []
+        tasks: list[Task] = []
+        if part != "rest":
+            scheduler = BackupScheduler()
+            tasks += [scheduler.tick, FileServer().tick]
+            tasks += [Verifier(each.number, lambda: scheduler.backups).tick for each in self._uploaders]
         if part != "backups":
             tasks += [each.tick for each in self._uploaders]
+            tasks += [WriteProbe(each.number).tick for each in self._uploaders]
             tasks += [
                 self._clean_spool_and_write_state,
                 self._catch_up_from_archive,
@@ -89,6 +98,8 @@ class Service:
 
     def _clean_spool_and_write_state(self, status: LocalStatus | None) -> None:
         clean_spool()
+        if time.monotonic() - self._started > MARKER_LIFETIME:  # the probes have had their turn
+            discard_spooled_wal()
         spool = Spool(host.own_stanza())
         spooled, discarded = spool.files(), spool.files("discarded")
         if discarded and discarded[-1].name != self._discarded and status and status.primary:

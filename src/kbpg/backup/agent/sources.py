@@ -17,7 +17,7 @@ from pathlib import Path
 from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent import host
 from kbpg.backup.agent.catalog import Catalog, Cutover, SeenBackup
-from kbpg.backup.agent.planner import MISSING_WAL, Planner, WalRecord
+from kbpg.backup.agent.planner import MISSING_WAL, Planner, RecoveryPlan, WalRecord
 from kbpg.backup.agent.repository import ArchivedFile, Repo, repos
 from kbpg.backup.agent.spool import Spool, contains_named_segment
 from kbpg.wal import (
@@ -116,6 +116,17 @@ class WalSources:
                 catalog.cutovers[cutover.timeline] = cutover
         catalog.backups = sorted([*catalog.backups, *backups], key=lambda each: each.stop_lsn)
         self.repos.append(repo)
+
+    def backup_of(self, plan: RecoveryPlan) -> SeenBackup:
+        for backup in self.catalog.backups:
+            if (backup.label, backup.repository) == (plan.backup, plan.repository):
+                return backup
+        raise AgentError("; ".join([f"backup {plan.backup} is no longer available", *self.errors]))
+
+    def discount_segment(self, name: str) -> None:
+        """Treat a segment as missing if its only source is a damaged file."""
+        if name in self._archived and len(self._fetchers[name]) == 1:
+            self.catalog.segments.discard(name)
 
     def local_files(self) -> list[Path]:
         """Return the spool and pg_wal, without recycled segments."""

@@ -213,7 +213,7 @@ def repair_conflicts() -> ArchiveRepair:
 
 
 def clean_spool() -> None:
-    """Remove what every repository has, and what the disk has no space for (`backup.disk_reserve`)."""
+    """Remove what every repository has, and what has expired."""
     settings, spool = host.settings(), Spool(host.own_stanza())
     for path in spool.files():
         if all(spool.is_stored(path.name, number + 1) for number in range(settings.repositories)):
@@ -231,9 +231,3 @@ def clean_spool() -> None:
         ),
     ):
         path.unlink(missing_ok=True)
-    for path in (each for each in spool.files() if is_segment(each.name) and file_age(each) > 60):
-        if not settings.disk_reserve or host.free_bytes_above_reserve(spool.root, settings.disk_reserve) >= 0:
-            break
-        path.unlink(missing_ok=True)
-        host.write_durably(spool.path("discarded", path.name))
-        host.log(f"the disk is almost full: discarded {path.name}, which is not in every repository")

@@ -103,24 +103,28 @@ def expire(
 @app.command("repair")
 @declares(BACKUP_NEEDS)
 def repair(ctx: typer.Context) -> None:
-    """Replace archived WAL segments that differ from the primary's.
+    """Restore a repository's permissions and info files, and replace WAL that differs from the primary's.
 
     Stop any other cluster that archives into the repository first. The replaced files are kept on the primary's host.
     """
     options: Options = ctx.obj
     with Console.from_options(options) as console:
         require_confirmation(
-            options, console, "replace conflicting WAL segments in the archive with the primary's?"
+            options,
+            console,
+            "repair the repositories, and replace conflicting WAL segments with the primary's?",
         )
         with open_session_with_spinner(options, console, "backup repair", BACKUP_NEEDS) as session:
-            replaced = backups.repair_wal_archive(runtime_for_session(session, console))
+            runtime = runtime_for_session(session, console)
+            result = backups.repair(runtime)
+            found = backups.read_repository_contents(runtime)
         if options.json:
-            console.print_json({"replaced": replaced})
+            console.print_json({"replaced": result.replaced, "restored": result.restored})
         else:
-            lines = [Line(f"replaced {name}", Style.GOOD) for name in replaced]
-            console.print_result(
-                lines or [Line("no WAL segment waiting to be archived conflicts with the archive")]
-            )
+            lines = [Line(f"restored {text}", Style.GOOD) for text in result.restored]
+            lines += [Line(f"replaced {name}", Style.GOOD) for name in result.replaced]
+            lines = lines or [Line("found nothing that kbpg can repair")]
+            console.print_result([*lines, Line(), *_format_backup_list(found)])
 
 
 def take_backup(options: Options, *, full: bool) -> int:
@@ -240,13 +244,13 @@ def _format_recovery_window(found: RepositoryContents) -> Iterator[Line]:
 
 
 def _describe_backup_problem(each: SeenBackup) -> str:
-    return each.damaged or ("contains corrupt pages" if each.error else "")
+    return each.incomplete or each.damaged or ("contains corrupt pages" if each.error else "")
 
 
 def _backup_table_row(each: SeenBackup) -> Sequence[str]:
     proven = (
         f"{format_time_ago(each.proven.isoformat(), datetime.now(UTC))}, ready in {each.proof_seconds:.0f} s"
-        if each.proven
+        if each.proven and each.usable
         else _describe_backup_problem(each) or "-"
     )
     return (

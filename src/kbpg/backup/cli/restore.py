@@ -131,7 +131,7 @@ def restore_cluster(
         typer.Option("--make-room", help="If no disk has space for a copy, remove one replica's data first."),
     ] = False,
     allow_damaged: Annotated[
-        bool, typer.Option("--allow-damaged", help="Also use backups that contain corrupt pages.")
+        bool, typer.Option("--allow-damaged", help="Also use backups with corrupt pages or damaged files.")
     ] = False,
 ) -> None:
     """Restore the cluster, or part of it, to a point in time.

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 
 from kbpg.backup.agent.catalog import SeenBackup, format_time
+from kbpg.backup.health.promises import NEEDS_REPAIR, REPAIR
 from kbpg.backup.health.queries import backup_state, repository_space_queries
 from kbpg.backup.services import wal_stream
 from kbpg.backup.services.pgbackrest import Stanza
@@ -60,9 +61,15 @@ def check_repositories_available(snapshot: Snapshot) -> Iterable[Observation]:
     if found is None:
         return
     if found.error:
-        yield Observation(snapshot.primary or CLUSTER, f"pgBackRest reports: {found.error}")
+        yield Observation(
+            snapshot.primary or CLUSTER, f"pgBackRest reports: {found.error}", remedy=_repair_for(found.error)
+        )
     for problem in found.own_stanza.problems if found.own_stanza else ():
-        yield Observation(snapshot.primary or CLUSTER, problem, subject=problem)
+        yield Observation(snapshot.primary or CLUSTER, problem, remedy=_repair_for(problem), subject=problem)
+
+
+def _repair_for(error: str) -> str:
+    return REPAIR if NEEDS_REPAIR.search(error) else ""
 
 
 def check_first_backup_exists(snapshot: Snapshot) -> Iterable[Observation]:
@@ -105,13 +112,25 @@ def _longest_backup_interval(at: tuple[str, ...]) -> timedelta:
 
 
 def check_unrestorable_backups(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the backups that failed a restore test, until their repository has a later full backup."""
+    """Yield the backups that failed a restore test, until their repository has a later full backup.
+
+    Damaged files are only a notice here. They break the promise of restores until there is a newer backup.
+    """
     found = backup_state(snapshot, snapshot.primary)
     backups = found.own_stanza.backups if found and found.own_stanza else ()
     for each in backups:
         if each.damaged and not any(_supersedes_damaged_backup(later, each) for later in backups):
             yield Observation(
                 CLUSTER, f"{each.label} could not be restored: {each.damaged}", subject=each.label
+            )
+        elif each.incomplete and any(_supersedes_damaged_backup(later, each) for later in backups):
+            yield Observation(
+                CLUSTER,
+                f"{each.label} cannot be restored: {each.incomplete}; a later backup exists",
+                remedy="{kbpg} backup list",
+                why="the recovery window may be shorter than backup.keep until this backup expires",
+                severity=Severity.NOTICE,
+                subject=each.label,
             )
 
 

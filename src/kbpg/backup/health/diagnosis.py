@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 
 from kbpg.backup.health.archive import ARCHIVE_CHECKS
 from kbpg.backup.health.backups import BACKUP_CHECKS
 from kbpg.backup.health.queries import backup_state, repository_space_queries
-from kbpg.backup.services.restore_state import COPYING, cutovers_by_host, find_unfinished_restore
+from kbpg.backup.services.restore_state import (
+    COPYING,
+    Cutover,
+    DamagedRestoreState,
+    cutovers_by_host,
+    find_unfinished_restore,
+)
 from kbpg.engine.context import Context
 from kbpg.engine.facts import FactsByHost, merge_facts
 from kbpg.engine.model import CLUSTER
@@ -18,11 +25,19 @@ from kbpg.health.snapshot import Snapshot
 from kbpg.services.state_file import RESTORE_STATE
 
 
-def check_interrupted_restore(snapshot: Snapshot) -> Iterable[Observation]:
-    """Report a restore that was interrupted during its cutover."""
-    change = find_unfinished_restore(
+def _unfinished_restore(snapshot: Snapshot) -> Cutover | None:
+    return find_unfinished_restore(
         cutovers_by_host(snapshot.context, snapshot.facts, snapshot.connected_db_hosts)
     )
+
+
+def check_interrupted_restore(snapshot: Snapshot) -> Iterable[Observation]:
+    """Report a restore that was interrupted during its cutover."""
+    try:
+        change = _unfinished_restore(snapshot)
+    except DamagedRestoreState as error:
+        yield Observation(CLUSTER, error.message, tuple(error.detail), remedy=error.hint or "")
+        return
     if change and change.stage != COPYING:
         yield Observation(
             CLUSTER, f"the cutover from {change.leaving} to the restored data on {change.to} did not finish"
@@ -31,9 +46,9 @@ def check_interrupted_restore(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_leftover_restored_copy(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts on which a restored copy exists or is being created, unless its cutover has begun."""
-    change = find_unfinished_restore(
-        cutovers_by_host(snapshot.context, snapshot.facts, snapshot.connected_db_hosts)
-    )
+    change = None
+    with suppress(DamagedRestoreState):
+        change = _unfinished_restore(snapshot)
     if change and change.stage == COPYING:
         yield Observation(change.to, f"a restore started creating the copy at {change.stamp}")
     for host in snapshot.connected_db_hosts:

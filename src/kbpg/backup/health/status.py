@@ -6,10 +6,12 @@ from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 
+from kbpg.backup.health import promises
 from kbpg.backup.services.archiver import ArchiverFact
 from kbpg.backup.services.backup_state import ArchiveGap, BackupState, BackupStateFact
 from kbpg.backup.services.wal_stream import DataLossWindow, SafeFact
 from kbpg.cluster.assessment.problem import Problem, ProblemKind
+from kbpg.cluster.assessment.promises import Verification
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
 from kbpg.engine.model import CLUSTER
@@ -87,6 +89,16 @@ def _problems(context: Context, facts: Facts) -> Iterable[Problem]:
         yield Problem(ARCHIVE_GAP, CLUSTER, "WAL archive has a gap", "; ".join(gaps))
 
 
+def _verifications(context: Context, facts: Facts) -> Iterable[Verification]:
+    backup = context.inventory.backup
+    node = facts.get_or_none(NodeFact(context.inventory.ports.patroni))
+    if backup is None or (node and node.is_standby_leader):  # the source site verifies the repositories
+        return ()
+    return promises.verifications(
+        facts.here, len(backup.repositories), agent_state(context, facts, facts.here)
+    )
+
+
 def _section(context: Context, facts: Facts) -> StatusSection:
     state, stuck = agent_state(context, facts, facts.here), _why_archiving_is_stuck(context, facts) or None
     if state is None:
@@ -137,4 +149,4 @@ def format_time_ago(moment: str, now: datetime) -> str:
     return f"{minutes / 60:.0f} h ago" if minutes < 48 * 60 else f"{minutes / 1440:.0f} d ago"
 
 
-STATUS = StatusHooks(_facts, _section, _problems)
+STATUS = StatusHooks(_facts, _section, _problems, verifications=_verifications)

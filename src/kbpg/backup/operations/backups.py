@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 
 from kbpg.backup.agent.catalog import SeenBackup
 from kbpg.backup.agent.messages import (
+    NO_BACKUP_YET,
     CheckArchiving,
     Expire,
     ListBackups,
@@ -16,7 +17,8 @@ from kbpg.backup.agent.messages import (
     RepairArchive,
     TakeBackup,
 )
-from kbpg.backup.operations.restore_copy import await_archived
+from kbpg.backup.operations.repository_repair import repair_repositories
+from kbpg.backup.operations.restore_copy import await_archived, current_primary
 from kbpg.backup.services import agent
 from kbpg.backup.services.pgbackrest import (
     CONTAINER_REPOSITORY_DIR,
@@ -89,8 +91,13 @@ def _read_repository_contents_from(runtime: Runtime, name: str) -> RepositoryCon
     safe = runtime.read(fact, name) if reaches_now else None
     if safe and found.spooled:  # PostgreSQL counts these segments as archived
         safe = replace(safe, archived=None)
+    problems = [
+        f"repository {each.repository}: {each.problem or f'the backups were not verified: {each.obstacle}'}"
+        for each in found.verdicts
+        if each.repository not in own.unread and (each.problem or each.obstacle not in (None, NO_BACKUP_YET))
+    ]
     return RepositoryContents(
-        own,
+        replace(own.with_verdicts(found.verdicts), problems=(*own.problems, *problems)),
         [each for each in every if each is not own],
         [each.type for each in backup.repositories] if backup else [],
         found.window,
@@ -124,11 +131,25 @@ def record_predecessor(runtime: Runtime, identifier: str) -> None:
     agent.call_agent(_primary_host(runtime), RecordPredecessor(identifier))
 
 
+@dataclass(frozen=True)
+class RepairResult:
+    """`restored` describes files and permissions, and `replaced` names WAL segments."""
+
+    restored: list[str]
+    replaced: list[str]
+
+
+def repair(runtime: Runtime) -> RepairResult:
+    require_backups(runtime)
+    backup = runtime.context.inventory.backup
+    restored = repair_repositories(runtime, backup.repositories if backup else ())
+    primary, _ = current_primary(runtime)
+    return RepairResult(restored, repair_wal_archive(runtime) if primary else [])
+
+
 def repair_wal_archive(runtime: Runtime) -> list[str]:
     """Replace archived WAL segments that differ from the primary's, and return their names."""
     primary, server = _primary_host(runtime), runtime.context.inventory.repository_host
-    if server and server.name not in runtime.hosts:
-        raise Refused(f"{server.name}, which holds the repository, is unreachable", hint="kbpg diagnose")
     found = agent.call_agent(primary, RepairArchive())
     if server and (paths := [f"{CONTAINER_REPOSITORY_DIR}/{path}" for path in found.on_server]):
         runtime.hosts[server.name].run(

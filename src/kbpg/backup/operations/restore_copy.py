@@ -131,6 +131,10 @@ def restore_or_reuse_copy(
         if not agent.call_agent(runtime.hosts[change.to], FindCopy()):
             discard_copy(runtime, change.to)
         raise
+    if recovered.backup not in (None, job.plan.backup):
+        runtime.say(
+            f"backup {job.plan.backup} is damaged, so {recovered.backup} was restored: run kbpg backup --full"
+        )
     return RestoredCopy(change, job.target, recovered, earlier)
 
 

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import json
+import math
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
+from kbpg.agent.codec import from_json
 from kbpg.backup.agent.catalog import SeenBackup
+from kbpg.backup.agent.messages import Verdict
 from kbpg.backup.services.pgbackrest import AGENT_SETTINGS_FILE, Stanza, parse_stanzas
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.hosts.host import Output
@@ -81,7 +85,7 @@ class BackupState:
 
     `error` is why it could not read the repositories, `configuration` the digest of the files it used.
     `first_segments` has the first WAL segment that each backup needs, by repository and label. `configured_for` is
-    the age of the agent's settings in seconds.
+    the age of the agent's settings in seconds, and `now` the host's Unix time.
     """
 
     at: datetime
@@ -98,11 +102,15 @@ class BackupState:
     failed_test: FailedRestoreTest | None = None
     restored_copy: bool = False
     configured_for: float | None = None
+    verdicts: tuple[Verdict, ...] = ()
+    now: float = 0.0
 
     @property
     def own_stanza(self) -> Stanza | None:
         """This cluster's stanza; None until it is created."""
-        return next((each for each in self.stanzas if each.name == self.stanza), None)
+        return next(
+            (each.with_verdicts(self.verdicts) for each in self.stanzas if each.name == self.stanza), None
+        )
 
     def is_wal_continuous_since(self, backup: SeenBackup) -> bool:
         """Return whether the backup's repository is known to have no gap from that backup on."""
@@ -130,6 +138,7 @@ class BackupStateFact(ShellFact[BackupState | None]):
             "date +%s",
             f"stat -c %Y {directory}/{AGENT_SETTINGS_FILE} 2>/dev/null",
             f"[ ! -d {shlex.quote(paths.restored_copy_dir)} ] || echo yes",
+            f"grep -sh '' {directory}/state/verified-*.json; true",
         )
         read = f"; printf '\\n{_SEPARATOR}\\n'; ".join(sections)
         return f"[ -e {directory}/state/state.json ] || exit {NOT_FOUND_STATUS}; {read}"
@@ -139,7 +148,9 @@ class BackupStateFact(ShellFact[BackupState | None]):
         if output.status == NOT_FOUND_STATUS:
             return None
         try:
-            state, archive, restore_test, now, configured, copy = output.stdout.split(f"\n{_SEPARATOR}")
+            state, archive, restore_test, now, configured, copy, verdicts = output.stdout.split(
+                f"\n{_SEPARATOR}"
+            )
             found = json.loads(state)
             return BackupState(
                 datetime.fromisoformat(found["at"]),
@@ -156,9 +167,23 @@ class BackupStateFact(ShellFact[BackupState | None]):
                 failed_test=_parse_failed_restore_test(restore_test),
                 restored_copy=bool(copy.strip()),
                 configured_for=abs(int(now) - int(configured)) if configured.strip() else None,
+                verdicts=tuple(_parse_verdicts(verdicts, found)),
+                now=float(int(now)),
             )
         except _MALFORMED as error:
             raise NotKnown(f"could not read the backup state file: {error}") from None
+
+
+def _parse_verdicts(text: str, state: Mapping[str, Any]) -> Iterator[Verdict]:
+    """Yield those on the current cluster and repositories."""
+    for line in text.splitlines():
+        with suppress(*_MALFORMED):
+            record = json.loads(line)
+            verdict = from_json(Verdict, record["verdict"])
+            if math.isfinite(verdict.time) and all(
+                record[key] == state[key] for key in ("stanza", "configuration")
+            ):
+                yield verdict
 
 
 def _parse_gap(found: Mapping[str, Any]) -> ArchiveGap:

@@ -8,12 +8,13 @@ import math
 import re
 import shlex
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from kbpg.backup import agent
 from kbpg.backup.agent.catalog import SeenBackup
 from kbpg.backup.agent.host import MAX_REPOSITORIES, SMALLEST_RESERVE, AgentSettings, ReplicaBackups
+from kbpg.backup.agent.messages import Verdict
 from kbpg.credentials import storage
 from kbpg.credentials.model import BACKUP_KEY
 from kbpg.engine.facts import NotKnown, ShellFact
@@ -253,6 +254,12 @@ class Stanza:
     backups: tuple[SeenBackup, ...] = ()
     problems: tuple[str, ...] = ()
     unread: tuple[int, ...] = ()
+
+    def with_verdicts(self, verdicts: Iterable[Verdict]) -> Stanza:
+        backups = self.backups
+        for verdict in verdicts:
+            backups = tuple(verdict.mark(backups))
+        return replace(self, backups=backups)
 
 
 def parse_stanzas(info: Iterable[Mapping[str, Any]]) -> list[Stanza]:

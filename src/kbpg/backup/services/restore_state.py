@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
+from kbpg.agent.codec import from_json
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.errors import Refused
+from kbpg.hosts.host import format_ssh_command
 from kbpg.phases import Begins, Phase, RecordedProgress
 from kbpg.services.state_file import RESTORE_STATE
 
@@ -71,21 +74,51 @@ class Cutover:
         return self.leaving == self.to
 
 
+class DamagedRestoreState(Refused):
+    """A state file cannot be read, so a cutover may be half done. The hint is a shell command."""
+
+
 def cutovers_by_host(context: Context, facts: Facts, names: Iterable[str]) -> dict[str, Cutover | None]:
-    """Return the recorded cutover, or None, for each of these db hosts that responds."""
+    """Return the recorded cutover, or None, for each of these db hosts that responds.
+
+    Raises `DamagedRestoreState`.
+    """
     found = dict[str, Cutover | None]()
+    damaged = []
     for name in names:
         with suppress(NotKnown):
             note = facts.get(RESTORE_STATE.fact(context), name)
-            found[name] = _parse_cutover(note.text if note else None)
+            try:
+                found[name] = from_json(Cutover, json.loads(note.text or "")) if note else None
+            except ValueError:
+                damaged.append(name)
+    if damaged:
+        raise _damaged_state_error(context, damaged, found)
     return found
 
 
-def _parse_cutover(text: str | None) -> Cutover | None:
-    try:
-        return Cutover(**json.loads(text or ""))
-    except (ValueError, TypeError):
-        return None
+def _damaged_state_error(
+    context: Context, damaged: list[str], intact: dict[str, Cutover | None]
+) -> DamagedRestoreState:
+    def on_host(name: str, *argv: str) -> str:
+        host = context.inventory.host(name)
+        settings = context.inventory.ssh_settings_for(host)
+        return format_ssh_command(name, str(host.address), settings, shlex.join(argv))
+
+    path = RESTORE_STATE.path(context)
+    if change := find_unfinished_restore(intact):
+        source = next(name for name, each in intact.items() if each == change)
+        advice = f"{source} records an unfinished restore: copy its file"
+        commands = [f"{on_host(source, 'cat', path)} | {on_host(name, 'tee', path)}" for name in damaged]
+    else:
+        advice = (
+            "no other db host records an unfinished restore: set the file aside; if kbpg status then shows "
+            "that failover is paused, check that the primary has the data that you expect before you resume it"
+        )
+        commands = [on_host(name, "mv", path, f"{path}.damaged") for name in damaged]
+    return DamagedRestoreState(
+        f"{', '.join(damaged)}: {path} is damaged", detail=[advice], hint=" && ".join(commands)
+    )
 
 
 def find_unfinished_restore(noted: dict[str, Cutover | None]) -> Cutover | None:
