@@ -81,6 +81,12 @@ class S3Server:
         paths = self._lab.sh(HOST, find, check=False).split()
         return {Path(each).parent.name.partition("-")[0] for each in paths}
 
+    def request(self, host, path, options):
+        """Send a request for a file of the repository with curl, from a db host."""
+        login = f"--aws-sigv4 aws:amz:us-east-1:s3 --user {ACCESS_KEY}:{self._secret}"
+        url = f"https://{self._address}:{PORT}/{BUCKET}/keybuzz/{path}"
+        self._lab.sh(host, f"curl -sSf --cacert /opt/keybuzz/backup/s3-ca.crt {login} {options} {url}")
+
     def has_backup(self):
         return bool(self._lab.sh(HOST, f"ls -d {HOME}/data/{BUCKET}/*/backup/*/backup.history", check=False))
 

@@ -87,6 +87,20 @@ def test_an_archive_command_that_stores_nothing_is_noticed(cluster):
     repair(cluster, found)
 
 
+def test_without_a_copy_of_an_info_file_a_new_path_resumes_archiving(cluster):
+    table = cluster.create_table(1)
+    damage(cluster, "rm archive/*/archive.info*")
+    cluster.everywhere("rm -f /opt/keybuzz/backup/state/*.archive.info", cluster.db)
+    cluster.switch_wal()
+    cluster.await_finding("archive-failing")
+    assert "set another `path`" in cluster.fails("backup", "repair")
+
+    cluster.set("backup", repositories=[{"type": "host", "path": f"{REPOSITORY}-2"}])
+    cluster.apply()
+    until(lambda: stored(cluster).outcome is Outcome.OK, 2 * SCHEDULER_TIMEOUT, "a new backup")
+    assert cluster.restored_rows(table, "latest") == [1]
+
+
 def test_replicas_below_the_disk_reserve_archive_the_wal_of_a_lost_primary(cluster):
     primary, replicas = cluster.leader(), tuple(cluster.replicas())
     whole_disk = r"""sed -i -E 's/(RESERVE_PERCENT=|"disk_reserve": )[0-9]+/\1100/' archive.env backup.json"""

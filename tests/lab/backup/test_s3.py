@@ -1,5 +1,6 @@
 """A real S3 server as the second repository: distant, down, and slow."""
 
+import re
 import shlex
 
 import pytest
@@ -62,6 +63,26 @@ def test_the_archive_on_s3_keeps_up_and_stays_complete(cluster, server):
 
     cluster.sh(REPOSITORY_HOST, "docker stop pgbackrest")
     assert cluster.restored_rows(table, "latest") == [1, 2, 3]
+
+
+def test_lost_objects_are_reported_and_an_info_file_is_uploaded_by_hand(cluster, server):
+    def usable():
+        listed = cluster.json("backup", "list")["backups"]
+        return {each["backup"] for each in listed if each["repository"] == "s3" and each["usable"]}
+
+    primary, stanza = cluster.leader(), f"keybuzz-{cluster.identifier()}"
+    (label,) = until(usable, 60, "the backup to be listed")
+    cluster.back_up()
+    for name in ("archive.info", "archive.info.copy"):
+        server.request(primary, f"archive/{stanza}/{name}", "-X DELETE")
+    refusal = cluster.fails("backup", "repair")
+    path, host, copy = re.search(r"no readable (\S+), .* upload (\S+):(\S+) as", refusal).groups()
+    server.request(host, path, f"-X PUT --data-binary @{copy} -H 'Content-Type: application/octet-stream'")
+    cluster.json("backup", "repair")
+    assert label in usable()
+
+    server.request(primary, f"backup/{stanza}/{label}/bundle/1", "-X DELETE")
+    assert not usable()
 
 
 def test_a_repository_moves_only_after_it_has_caught_up(cluster, server):
