@@ -13,6 +13,7 @@ from kbpg.health.slowness import Patience, find_slow_hosts
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
 from kbpg.services.haproxy import HaproxyFact
+from kbpg.services.path_mtu import has_narrow_path
 from kbpg.services.patroni import NodeFact
 from kbpg.services.quorum import ConsensusMember, MemberFact
 from kbpg.wait import Poll
@@ -53,6 +54,7 @@ def query_hosts(
     responded, PostgreSQL and the member are retried, as is a member that is disconnected from a live one. That adds
     up to `RETRY_DELAY` + `RETRY_TIMEOUT` seconds. Only if `patient` is PostgreSQL retried, and an HAProxy that is
     about to route to a new primary. With `late`, queries that time out are waited for that long instead.
+    Nothing is awaited or retried on a network that is known to drop full-size packets.
     Hung queries stay in threads that exit when the connections close; their late results are ignored. Errors that do
     not come from a host, such as the `KbpgError` for an unwritable journal, are raised.
     """
@@ -82,7 +84,7 @@ def query_hosts(
                 each.proxy == "primary" and each.is_coming_up for each in seen.get_or_none(fact, name) or ()
             ):
                 retries.setdefault(name, []).append(fact)
-    if retries:
+    if retries and not has_narrow_path(seen, wanted):
         time.sleep(RETRY_DELAY)
         if find_slow_hosts(seen, readers):
             readers = {name: each.with_min_timeout(SLOW_HOST_MIN_TIMEOUT) for name, each in readers.items()}

@@ -10,6 +10,7 @@ from kbpg.engine.model import CLUSTER
 from kbpg.health.query_threads import QueryBatch, result_or_error
 from kbpg.health.slowness import Patience, Slowness, SlownessFact, describe_queries, expected_script_seconds
 from kbpg.hosts.host import Reader
+from kbpg.services.path_mtu import PathMtuFact, has_narrow_path
 from kbpg.wait import Poll
 
 POLL_INTERVAL = 0.25
@@ -47,13 +48,24 @@ class LateAnswers:
         for _ in Poll(self._started + limit - time.monotonic(), POLL_INTERVAL):
             self._store_answers(pending)
             pending = self._still_expected(overdue)
+            if self._is_network_at_fault(pending):
+                self._give_up(pending, "the network drops full-size packets")
+                return
             if not pending:
                 break
-        reason = NotChecked(f"not checked: the slow host did not answer this within {limit:g} s")
-        for name, facts in pending.items():
-            self._knowledge.put(name, {fact.key: reason for fact in facts})
+        self._give_up(pending, f"the slow host did not answer this within {limit:g} s")
         for name in self._readers:
             self._record_slowness(name, overdue.get(name, ()), pending.get(name, ()))
+
+    def _is_network_at_fault(self, pending: FactsByHost) -> bool:
+        """Then a missing answer says nothing about its host. Every probe is awaited, because the remedy needs all."""
+        if any(isinstance(fact, PathMtuFact) for facts in pending.values() for fact in facts):
+            return False
+        return has_narrow_path(self._facts, {name: self._first.queries_of(name) for name in self._readers})
+
+    def _give_up(self, pending: FactsByHost, reason: str) -> None:
+        for name, facts in pending.items():
+            self._knowledge.put(name, {fact.key: NotChecked(f"not checked: {reason}") for fact in facts})
 
     def _still_expected(self, overdue: FactsByHost) -> FactsByHost:
         """Return the unanswered queries, except those of hosts that have been silent for too long."""

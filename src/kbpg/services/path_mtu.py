@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from dataclasses import dataclass
 
-from kbpg.engine.facts import Facts, ShellFact
+from kbpg.engine.facts import Facts, FactsByHost, ShellFact
 from kbpg.hosts.host import Output, format_ssh_command
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.model import Inventory
@@ -84,6 +84,15 @@ class MtuProblem:
             command = format_ssh_command(host.name, host.address, inventory.ssh_settings_for(host), change)
             commands.append(command.replace("ssh", f"ssh {_SMALL_KEY_EXCHANGE}", 1))
         return " && ".join(commands)
+
+
+def has_narrow_path(facts: Facts, queries: FactsByHost) -> bool:
+    """Return whether one of these queries has found that full-size packets are dropped."""
+    return any(
+        isinstance(fact, PathMtuFact) and facts.get_or_none(fact, name)
+        for name in queries
+        for fact in queries[name]
+    )
 
 
 def find_mtu_problem(inventory: Inventory, facts: Facts) -> MtuProblem | None:

@@ -19,6 +19,7 @@ from kbpg.errors import Exit, LoginTimeout, Unreachable
 from kbpg.health.batch import QUERY_TIMEOUT, query_hosts
 from kbpg.health.finding import Severity
 from kbpg.health.port_timeouts import confirm_connect_timeouts
+from kbpg.health.query_threads import _QueryThread
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE, Slowness, SlownessFact, find_slow_hosts
 from kbpg.health.status import build_status, status_queries
 from kbpg.hosts.connect import _log_in_or_retry
@@ -29,6 +30,7 @@ from kbpg.secret import Secret
 from kbpg.services.connectivity import ConnectivityFact
 from kbpg.services.etcd import EtcdFact
 from kbpg.services.files import NOT_FOUND_STATUS, FileFact
+from kbpg.services.path_mtu import PathMtuFact
 from kbpg.services.patroni import NodeFact
 from kbpg.services.quorum import ConsensusMember
 
@@ -61,6 +63,19 @@ class Host(FakeHost):
         patient = Host(self.name)
         patient.min_timeout = seconds
         return patient
+
+
+@pytest.fixture
+def clock(clock, monkeypatch):
+    """No time passes until each query has begun. On a busy machine, its thread may start late."""
+    start = _QueryThread.start
+
+    def start_and_settle(thread):
+        start(thread)
+        clock.settle(thread)
+
+    monkeypatch.setattr(_QueryThread, "start", start_and_settle)
+    return clock
 
 
 def query(*facts: Delayed, host: Host | None = None) -> Facts:
@@ -280,3 +295,20 @@ def test_status_reports_an_unchecked_replica_as_slow() -> None:
     assert status.health.verdict is ClusterVerdict.DEGRADED
     assert [problem.title for problem in status.health.listed_problems] == ["db-2 is slow"]
     assert status.notes == ("db-2 is slow; not checked: Docker",)
+
+
+def test_once_every_mtu_probe_has_answered_the_queries_that_it_explains_are_not_awaited(clock, monkeypatch):
+    class NarrowHost(Host):
+        def read(self, queries, **_):
+            clock.block(8 if self.name == "db-2" else 3)
+            return {each.key: Output(0, "127.0.0.3 1300 1500") for each in queries}
+
+    probe = PathMtuFact(8008, ("127.0.0.3",))
+    hung = Delayed("hung", NEVER, clock)
+    monkeypatch.setattr("kbpg.health.batch._members_missing_a_live_partner", lambda *_: {"db-1": [hung]})
+    hosts = {name: NarrowHost(name) for name in ("db-1", "db-2")}
+    facts = query_hosts(hosts, dict.fromkeys(hosts, (probe, hung)), late=DIAGNOSIS_PATIENCE)
+    assert all(facts.get(probe, name) for name in hosts)
+    assert isinstance(facts.get_error(hung, "db-1"), NotChecked)
+    assert not find_slow_hosts(facts, hosts)
+    assert clock.now == pytest.approx(8, abs=0.5)
