@@ -1,6 +1,7 @@
 #!/bin/sh
 # Runs in Patroni's container, and lists the processes that a node may be waiting for. One line each:
-#   ACTIVITY PID POSITION BYTES_WRITTEN [WAL_SEGMENT SEGMENT_SIZE]
+#   ACTIVITY START_TIME POSITION BYTES_WRITTEN [WAL_SEGMENT SEGMENT_SIZE]
+# START_TIME identifies the process: after a restart of the container, it would have the same pid.
 # POSITION changes while the process advances. A process may exit at any time, so errors are ignored.
 exec 2> /dev/null
 
@@ -8,19 +9,24 @@ exec 2> /dev/null
 effort() { grep -hE '^(rchar|wchar|voluntary_ctxt_switches):' "$process/io" "$process/status"; }
 # A startup process that lacks WAL is busy too, but opens the same files again and again.
 open_files() { readlink "$process"/fd/* | grep '^/'; }
+# Python grows with each import. A Patroni that only waits is busy too, but stays the same size.
+peak_megabytes() { sed -n 's/^VmHWM:\(.*\)... kB$/\1/p' "$process/status"; }
 
 report() {
+    started=$(cut -d ' ' -f 22 "$process/stat")
     position=$("$2" | cksum)
     written=$(sed -n 's/^wchar: //p' "$process/io")
     segment=$(open_files | grep -m 1 -E '/[0-9A-F]{24}$')
-    echo "$1 ${process##*/} ${position%% *} ${written:-0} ${segment##*/} $(stat -c %s "$segment")"
+    echo "$1 $started ${position%% *} ${written:-0} ${segment##*/} $(stat -c %s "$segment")"
 }
 
 is_forked() { cmp -s "$process/comm" "/proc/$(cut -d ' ' -f 4 "$process/stat")/comm"; }
 
-grep -alE 'startup|checkpointer|-single|rewind|pg_basebackup|restore' /proc/[0-9]*/cmdline | while read -r file; do
+grep -alE 'startup|checkpointer|-single|-boot|initdb|guard|rewind|pg_basebackup|restore' /proc/[0-9]*/cmdline | while read -r file; do
     process=${file%/*}
     case "$(cat "$process/comm") $(tr '\0' ' ' < "$file")" in
+        'patroni '*) report starting-patroni peak_megabytes ;;
+        'initdb '* | 'postgres '*' --boot '* | 'postgres '*' --single -F -O '*) report initdb effort ;;
         'postgres '*' --single '*) report crash-recovery effort ;;
         'postgres '*': startup '*) grep -q '^ready' "$process/cwd/postmaster.pid" || report startup open_files ;;
         'postgres '*': checkpointer performing '*) report final-checkpoint effort ;;

@@ -22,6 +22,8 @@ NEGLIGIBLE_LAG = 16 << 20
 """Bytes. The positions of two nodes are not read at the same instant."""
 
 DESCRIPTIONS = {
+    Activity.STARTING_PATRONI: "starting Patroni",
+    Activity.INITDB: "running initdb",
     Activity.CRASH_RECOVERY: "running crash recovery",
     Activity.SAVING_WAL: "preparing for pg_rewind",
     Activity.REWIND: "running pg_rewind",
@@ -51,7 +53,7 @@ class _Attempts:
 
     def has_advanced(self, processes: Sequence[Process]) -> bool:
         """A new process is no progress in itself, and neither is its return to an earlier position."""
-        seen = self._positions[min(each.pid for each in processes)]
+        seen = self._positions[min(each.started for each in processes)]
         position = sum(each.position for each in processes)
         is_further = bool(seen) and position not in seen
         seen.add(position)
@@ -133,9 +135,13 @@ class NodeProgress:
         watched = self._connected([*self._hosts, self._primary])
         facts = self._runtime.refresh_facts(dict.fromkeys(watched, (self._status, NodeWorkFact())))
         for name in watched:
-            if work := facts.get_or_none(NodeWorkFact(), name):
+            status = facts.get_or_none(self._status, name)
+            work = facts.get_or_none(NodeWorkFact(), name)
+            if work and status:
+                work = work.without(Activity.STARTING_PATRONI)
+            if work:
                 self._observe_processes(self._nodes[name], work)
-            if status := facts.get_or_none(self._status, name):
+            if status:
                 self._observe_replay(self._nodes[name], status)
             if status and status.state == CLONING_STATE and work and not work.processes:
                 self._nodes[name].observe_old_data(read_data_size(self._runtime, name))

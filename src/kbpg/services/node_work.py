@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 
 from kbpg.engine.facts import ShellFact
@@ -17,6 +17,9 @@ SCRIPT = load_host_script("node-work.sh")
 
 
 class Activity(Enum):
+    STARTING_PATRONI = "starting-patroni"
+    """Every Patroni is listed, because only its REST API shows that it has started."""
+    INITDB = "initdb"
     CRASH_RECOVERY = "crash-recovery"
     SAVING_WAL = "saving-wal"
     REWIND = "rewind"
@@ -29,7 +32,8 @@ class Activity(Enum):
 
 
 _PROCESS = re.compile(
-    rf"^(?P<activity>{'|'.join(each.value for each in Activity)}) (?P<pid>\d+) (?P<position>\d+) (?P<written>\d+)"
+    rf"^(?P<activity>{'|'.join(each.value for each in Activity)})"
+    r" (?P<started>\d+) (?P<position>\d+) (?P<written>\d+)"
     r"( (?P<segment>[0-9A-F]{24}) (?P<size>[1-9]\d*))?",
     re.MULTILINE,
 )
@@ -41,7 +45,7 @@ class Process:
     """`position` is a checksum that changes as it advances. `lsn` is the start of its open WAL segment."""
 
     activity: Activity
-    pid: int
+    started: int
     position: int
     bytes_written: int = 0
     lsn: int | None = None
@@ -51,6 +55,11 @@ class Process:
 class NodeWork:
     processes: tuple[Process, ...] = ()
     bytes_to_rewind: int | None = None
+
+    def without(self, activity: Activity) -> NodeWork:
+        return replace(
+            self, processes=tuple(each for each in self.processes if each.activity is not activity)
+        )
 
 
 @dataclass(frozen=True)
@@ -73,5 +82,5 @@ def _parse_process(line: re.Match[str]) -> Process:
         size = int(line["size"])
         lsn = segment_number(line["segment"], size) * size
     return Process(
-        Activity(line["activity"]), int(line["pid"]), int(line["position"]), int(line["written"]), lsn
+        Activity(line["activity"]), int(line["started"]), int(line["position"]), int(line["written"]), lsn
     )

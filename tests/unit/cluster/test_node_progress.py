@@ -6,6 +6,7 @@ import pytest
 from tests.fakes.small_cluster import DATABASES, context, hosts, looking
 
 from kbpg.cluster.node_progress import poll_while_advancing
+from kbpg.engine.facts import NotKnown
 from kbpg.hosts.host import Output
 from kbpg.services.node_work import NodeWorkFact
 from kbpg.services.patroni import NodeFact
@@ -25,7 +26,7 @@ PRIMARY_LSN = 16 * MB * HOUR
 def wait(clock):
     """Wait for db-2. Its work and lag are functions of the second, and stand still after an hour."""
 
-    def run(work=lambda _: "", *, on="db-2", lag=None, waiters=()):
+    def run(work=lambda _: "", *, on="db-2", lag=None, waiters=(), responds=True):
         def facts(name):
             second = min(int(clock.now), HOUR)
             lsn = PRIMARY_LSN + (second * MB if lag else 0)
@@ -35,7 +36,7 @@ def wait(clock):
             elif lag:
                 status = {"state": "running", "xlog": {"replayed_location": lsn - lag(second)}}
             return {
-                NODE.key: NODE.parse(200, status),
+                NODE.key: NODE.parse(200, status) if responds else NotKnown("connection refused"),
                 WORK.key: WORK.parse(Output(0, work(second) if name == on else "")),
                 WAITERS.key: waiters,
                 "room:/opt/keybuzz/postgres/data/pgdata": (HOUR * MB, 0),
@@ -69,6 +70,7 @@ def test_long_work_is_awaited_and_estimated(wait, clock, work, halfway):
     "work",
     [
         pytest.param(lambda s: "rewind 7 1 0", id="hung"),
+        pytest.param(lambda s: f"starting-patroni 7 {s} 0", id="a running Patroni grows"),
         pytest.param(lambda s: f"startup {s} {s} 0", id="quick crash loop"),
         pytest.param(lambda s: f"crash-recovery {s // 20} {s} 0", id="slow crash loop"),
         pytest.param(lambda s: f"startup 7 {s % 2} 0", id="missing WAL"),
@@ -106,9 +108,21 @@ def test_the_removal_of_old_data_is_progress(clock):
     def facts(name):
         return {
             NODE.key: NODE.parse(200, {"state": "creating replica"}),
-            WORK.key: WORK.parse(Output(0, "")),
+            WORK.key: WORK.parse(Output(0, "starting-patroni 7 1 0")),
             "room:/opt/keybuzz/postgres/data/pgdata": (max(600 - int(clock.now), 1) * MB, 0),
         }
 
     list(poll_while_advancing(looking(hosts(DATABASES), context(), facts), ["db-2"], TIMEOUT))
     assert clock.now == 600 + TIMEOUT
+
+
+@pytest.mark.parametrize("activity", ["starting-patroni", "initdb"])
+def test_a_slow_start_counts(wait, clock, activity):
+    wait(lambda s: f"{activity} 7 {s} 0", responds=False)
+    assert clock.now == HOUR + TIMEOUT
+
+
+@pytest.mark.parametrize("activity", ["starting-patroni", "initdb"])
+def test_a_start_that_keeps_failing_has_stalled(wait, clock, activity):
+    wait(lambda s: f"{activity} {s // 20} {s} 0", responds=False)
+    assert clock.now <= TIMEOUT + 60
