@@ -69,7 +69,7 @@ def reboot(
                     name = operation.next_host_to_reboot(runtime, remaining)
                     if not done and find_primary(runtime) in remaining:
                         confirm_switchover(options, console, runtime)
-                    operation.reboot(runtime.for_place(name), links, upgrade=upgrade_packages)
+                    operation.reboot(runtime.for_place(name), links, session.locks, upgrade=upgrade_packages)
                 remaining.remove(name)
                 done.append(name)
         except KbpgError as error:

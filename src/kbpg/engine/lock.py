@@ -23,7 +23,7 @@ from pathlib import PurePath
 from typing import Protocol
 
 from kbpg.engine.facts import NotKnown
-from kbpg.errors import ConnectionLost, HostError, KbpgError, LockHeld, LockLost
+from kbpg.errors import ConnectionLost, HostError, KbpgError, LockHeld, LockLost, Refused
 from kbpg.hosts.host import BackgroundProcess, Reader
 from kbpg.hosts.settings import HeldLock
 from kbpg.local import load_host_script, parallel_map
@@ -150,7 +150,7 @@ class HostLocks:
             lock.set_yielding(yields=True)
         try:
             yield require_held
-        except LockLost:
+        except (LockLost, Refused):  # the other command may be the cause
             require_held()
             raise
         finally:

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from kbpg.cluster.switchover_warnings import switchover_warnings
 from kbpg.engine.compare import ProgressListener, Report
 from kbpg.engine.context import Context
-from kbpg.engine.model import Resource, Runtime, Stage, Status, Step
+from kbpg.engine.facts import Facts
+from kbpg.engine.model import Absent, Placed, Resource, Runtime, Stage, Status, Step, Want
 from kbpg.engine.run import Run
 from kbpg.errors import NotConverged
 from kbpg.resources.container import Container, MemoryLimit
 from kbpg.resources.image import Images
 from kbpg.resources.probe import Probe
 from kbpg.resources.versions import RecordedVersions
+from kbpg.services.docker import ContainersFact
 from kbpg.steps import all_steps
 
 
@@ -24,10 +26,20 @@ class ContainerRollout:
     listener: ProgressListener | None
 
     def differences(self, context: Context) -> dict[str, Sequence[str]]:
-        """Return how the containers differ from `context`, by the title that a plan gives them."""
-        run = Run(context, self.runtime.hosts, self.runtime.controller)
-        report = run.plan(_steps_with_only(context, Container, MemoryLimit))
+        """Return how the containers differ from `context`, by the title that a plan gives them.
+
+        Being stopped or missing is no difference: a broken image or an interrupted rollout causes that.
+        """
+        report = self._plan(context, Container, MemoryLimit)
         return {each.title: each.lines for each in report.outcomes if each.status is not Status.OK}
+
+    def has_other_containers(self, context: Context) -> bool:
+        """Unlike `differences`, this leaves out the containers that could not be read."""
+        return bool(self._plan(context, Container).outcomes_with_status(Status.DIFFERS))
+
+    def _plan(self, context: Context, *kinds: type[Resource]) -> Report:
+        steps = _steps_with_only(context, *kinds, adapt=_ignoring_status)
+        return Run(context, self.runtime.hosts, self.runtime.controller).plan(steps)
 
     def apply(self, context: Context) -> None:
         """Replace the containers that differ, and verify the cluster. Raises `KbpgError`."""
@@ -48,11 +60,33 @@ class ContainerRollout:
         self.apply(context)
 
 
-def _steps_with_only(context: Context, *kinds: type[Resource], requirements: bool = False) -> list[Step]:
+class _ContainerOptions(Container):
+    """Compares only the image and the options of a container that exists."""
+
+    def have(self, facts: Facts) -> Want:
+        found = super().have(facts)
+        return self.want(facts) if isinstance(found, Absent) else {**found, "status": "running"}
+
+
+def _ignoring_status(item: Placed) -> Placed:
+    if not isinstance(item.resource, Container):
+        return item
+    spec = item.resource.spec
+    return Placed(item.place, _ContainerOptions(spec, ContainersFact((spec.name,)), item.resource.config))
+
+
+def _steps_with_only(
+    context: Context,
+    *kinds: type[Resource],
+    requirements: bool = False,
+    adapt: Callable[[Placed], Placed] = lambda item: item,
+) -> list[Step]:
     def reduce_stage(stage: Stage) -> Stage:
         if stage.requirement and requirements:
             return stage
-        return replace(stage, items=tuple(item for item in stage.items if isinstance(item.resource, kinds)))
+        return replace(
+            stage, items=tuple(adapt(item) for item in stage.items if isinstance(item.resource, kinds))
+        )
 
     def reduce_step(step: Step) -> Step:
         stages = [stage for stage in map(reduce_stage, step.stages(context)) if stage.items]

@@ -16,6 +16,7 @@ from functools import cached_property
 
 from kbpg.engine.compare import ProgressListener
 from kbpg.engine.context import Context
+from kbpg.engine.lock import HostLocks, LockTaken
 from kbpg.engine.model import Runtime
 from kbpg.errors import KbpgError, Refused
 from kbpg.hosts.host import Writer
@@ -27,6 +28,8 @@ from kbpg.records.image_updates import UPDATE_PREFIX
 from kbpg.records.keeper import Records
 from kbpg.resources import image
 from kbpg.services.docker import LABEL_REVISION, inspect_images
+
+_FAILED_ROLLBACK_HINT = "run kbpg diagnose; kbpg apply-all returns to the last images that worked"
 
 
 class ImageUpdatePhase(Phase):
@@ -63,18 +66,46 @@ def update_images(
     *,
     window_start: datetime,
     may_start: Callable[[], bool] = lambda: True,
+    locks: HostLocks | None = None,
     listener: ProgressListener | None = None,
 ) -> ImageUpdate:
     """Never raises `KbpgError`.
 
     `may_start` is asked before each build and rollout, so that the lock is soon released in an outage.
+    `locks` are yielded during builds.
     A rollout that has failed since `window_start` is not repeated.
     """
     updater = _Updater(runtime, records, ContainerRollout(runtime, listener))
     try:
-        return updater.run(window_start, may_start)
+        return updater.run(window_start, may_start, locks or HostLocks())
     except KbpgError as error:
         return updater.result(Outcome.FAILED, error)
+
+
+def needs_rollback(runtime: Runtime, records: Records) -> bool:
+    """Return whether a host has an unverified image of an unfinished update. This needs no lock."""
+    context = runtime.context
+    state = records.record.images.for_revision(context.inventory.build.revision)
+    if state.unfinished is None:
+        return False
+    unverified = [
+        name for name in images.cluster_images(context) if state.current.get(name) != state.unfinished
+    ]
+    tagged = (found for host in runtime.hosts.values() for found in inspect_images(host, unverified).values())
+    if unverified and any(found.revision == state.unfinished for found in tagged):
+        return True
+    return ContainerRollout(runtime, None).has_other_containers(context)
+
+
+def roll_back_interrupted(
+    runtime: Runtime, records: Records, listener: ProgressListener | None = None
+) -> None:
+    """The cluster need not be healthy. Raises `KbpgError`."""
+    try:
+        _Updater(runtime, records, ContainerRollout(runtime, listener)).undo_interrupted()
+    except KbpgError as error:
+        error.hint = error.hint or _FAILED_ROLLBACK_HINT
+        raise
 
 
 class _Updater:
@@ -89,11 +120,14 @@ class _Updater:
         self._changes: list[PackageChange] = []
         self._updated: list[str] = []
 
-    def run(self, window_start: datetime, may_start: Callable[[], bool]) -> ImageUpdate:
+    def undo_interrupted(self) -> None:
         self._require_matching_containers()
         if self._state.unfinished:
             self._roll_back()
             self._clean_up(self._state.unfinished)
+
+    def run(self, window_start: datetime, may_start: Callable[[], bool], locks: HostLocks) -> ImageUpdate:
+        self.undo_interrupted()
         if self._state.failed_at and self._state.failed_at >= window_start.timestamp():
             raise Refused(
                 "an image has already failed in this window, so the update is not repeated",
@@ -103,7 +137,9 @@ class _Updater:
         revision = f"{UPDATE_PREFIX}{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{secrets.token_hex(2)}"
         self._record(unfinished=revision)
         try:
-            is_built = self._build(revision, may_start)
+            is_built = self._build(revision, may_start, locks)
+        except LockTaken:
+            raise  # the next update cleans up
         except KbpgError:
             self._clean_up(revision)
             raise
@@ -129,7 +165,7 @@ class _Updater:
                 hint="check kbpg plan, then run kbpg apply-all",
             )
 
-    def _build(self, revision: str, may_start: Callable[[], bool]) -> bool:
+    def _build(self, revision: str, may_start: Callable[[], bool], locks: HostLocks) -> bool:
         """Build under tags of their own, which leaves the builder's current and previous images alone.
 
         The rollout gets the same images from Docker's cache. Return whether all were built.
@@ -140,7 +176,9 @@ class _Updater:
             if not may_start():
                 return False
             candidate = replace(spec, name=image.with_tag(spec.name, revision))
-            if warnings := image.build_image(self._builder, candidate, self._runtime.say):
+            with locks.yielding():
+                warnings = image.build_image(self._builder, candidate, self._runtime.say)
+            if warnings:
                 # Its packages may even be older than those in use
                 raise KbpgError(
                     f"could not fetch all package updates for {spec.name}",
@@ -181,7 +219,7 @@ class _Updater:
             self._roll_back()
         except KbpgError as problem:
             error.detail = (*error.detail, f"the rollback failed: {problem.message}", *problem.detail)
-            error.hint = "run kbpg diagnose; kbpg apply-all returns to the last images that worked"
+            error.hint = _FAILED_ROLLBACK_HINT
             return self.result(Outcome.ROLLBACK_FAILED, error)
         error.detail = (*error.detail, "the image was rolled back on all hosts")
         error.hint = "the next window tries again"

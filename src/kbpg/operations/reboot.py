@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 from kbpg.cluster.pooler_route import await_local_routes
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.shutdown import WAIT_FACTOR, try_checkpoint
 from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.lock import HostLocks
 from kbpg.engine.model import Impact, Runtime
-from kbpg.errors import HostError, NotConverged, Refused
+from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.hosts.reconnecting import ReconnectingHosts
+from kbpg.operations import package_setup
 from kbpg.resources import system
 from kbpg.resources.rolling import OneNodeAtATime
 from kbpg.services.layout import PGBOUNCER
@@ -29,6 +33,7 @@ type reboot >&2 && touch "$1" || exit
 setsid sh -c "sleep 1; reboot" </dev/null >/dev/null 2>&1 &
 """
 _BOOTED = '[ ! -e "$1" ] && docker version >/dev/null 2>&1'
+_NOT_RETURNED_HINT = "check its console, then run kbpg diagnose"
 
 
 def next_host_to_reboot(runtime: Runtime, remaining: list[str]) -> str:
@@ -37,36 +42,81 @@ def next_host_to_reboot(runtime: Runtime, remaining: list[str]) -> str:
     return min(remaining, key=lambda name: (name not in db, name == primary))
 
 
-def reboot(runtime: Runtime, links: ReconnectingHosts, *, upgrade: bool) -> None:
-    """Reboot the host of `runtime` if the cluster is healthy, and wait until it is again. Raises `KbpgError`."""
+def require_not_paused(runtime: Runtime) -> None:
+    names = runtime.context.db_names
+    node = NodeFact(runtime.context.inventory.ports.patroni)
+    facts = runtime.refresh_facts(dict.fromkeys(names, (node,)))
+    if any((status := facts.get_or_none(node, each)) and status.paused for each in names):
+        raise Refused("Patroni is paused, and would not start PostgreSQL again", hint="kbpg resume")
+
+
+def reboot(
+    runtime: Runtime,
+    links: ReconnectingHosts,
+    locks: HostLocks,
+    *,
+    upgrade: bool,
+    heed_stop: Callable[[], None] = lambda: None,
+) -> None:
+    """Reboot the host of `runtime` if the cluster is healthy, and wait until it is again. Raises `KbpgError`.
+
+    `heed_stop` raises a `KbpgError` to cancel the reboot, or to end the wait for the host.
+    """
     context, name = runtime.context, runtime.place
     if upgrade and not ((found := read_system_info(runtime)) and found.is_debian_based):
         raise Refused(f"{name} has no apt", hint="upgrade its packages yourself, and omit --upgrade-packages")
-    node = NodeFact(context.inventory.ports.patroni)
-    facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
-    if any((status := facts.get_or_none(node, each)) and status.paused for each in context.db_names):
-        raise Refused("Patroni is paused, and would not start PostgreSQL after a reboot", hint="kbpg resume")
+    require_not_paused(runtime)
+    with locks.yielding():
+        package_setup.require_finished_setup(runtime)
+        _await_proxies(runtime)
     rollout = OneNodeAtATime(context)
-    _await_proxies(runtime)
     if name in context.db_names:
         rollout.before_change(runtime, Impact.RESTART)
-        rollout.after_change(
-            runtime, Impact.RESTART
-        )  # a former primary must have rejoined before it shuts down
-    if upgrade:
-        runtime.say(f"{name}: upgrading packages")
-        system.upgrade_packages(runtime)
-    shutdown_seconds = _shorten_shutdown(runtime) if name in context.db_names else 0.0
+    with locks.yielding():
+        if name in context.db_names:
+            rollout.after_change(runtime, Impact.RESTART)  # a former primary must have rejoined
+        if upgrade:
+            runtime.say(f"{name}: upgrading packages")
+            system.update_reachable_package_lists(runtime)
+            package_setup.install_upgrades(runtime)
+        shutdown_seconds = _shorten_shutdown(runtime) if name in context.db_names else 0.0
+    heed_stop()
     runtime.say(f"{name}: rebooting")
     runtime.host.run(["sh", "-c", _REBOOT, "reboot", MARKER])
-    _await_boot(links, name, shutdown_seconds + BOOT_TIMEOUT)
-    again = make_cluster_runtime(
-        context, links.connected_hosts, runtime.controller, lambda _, text: runtime.say(text)
-    ).for_place(name)
-    rollout.after_change(again, Impact.RESTART)
-    _await_proxies(again)
+    with locks.yielding(rebooting=[name]) as heed_locks:
+        returned = _await_return(runtime, links, shutdown_seconds + BOOT_TIMEOUT, [heed_stop, heed_locks])
     if name in context.proxy_names:
-        _reconnect_pgbouncer_to_local_haproxy(again)
+        _reconnect_pgbouncer_to_local_haproxy(returned)
+
+
+def _await_return(
+    runtime: Runtime,
+    links: ReconnectingHosts,
+    boot_seconds: float,
+    interruptions: Sequence[Callable[[], None]],
+) -> Runtime:
+    """Return a runtime with the new connection. An interruption is a failure: the host may never return."""
+    name = runtime.place
+
+    def heed() -> None:
+        try:
+            for check in interruptions:
+                check()
+        except KbpgError as error:
+            raise NotConverged(
+                f"{name} has not returned from its reboot yet",
+                detail=[error.message],
+                hint=_NOT_RETURNED_HINT,
+            ) from error
+
+    _await_boot(links, name, Poll(boot_seconds, 1.0, after_miss=heed))
+    returned = make_cluster_runtime(
+        runtime.context, links.connected_hosts, runtime.controller, lambda _, text: runtime.say(text)
+    ).for_place(name)
+    waiting = replace(returned, heed=heed)
+    OneNodeAtATime(runtime.context).after_change(waiting, Impact.RESTART)
+    _await_proxies(waiting)
+    return returned
 
 
 def _shorten_shutdown(runtime: Runtime) -> float:
@@ -83,15 +133,15 @@ def _reconnect_pgbouncer_to_local_haproxy(runtime: Runtime) -> None:
         _await_proxies(runtime)
 
 
-def _await_boot(links: ReconnectingHosts, name: str, seconds: float) -> None:
+def _await_boot(links: ReconnectingHosts, name: str, attempts: Poll) -> None:
     argv = ["sh", "-c", _BOOTED, "booted", MARKER]
-    for _ in Poll(seconds, 1.0):
+    for _ in attempts:
         with suppress(HostError):
             if links.call_on_host(name, lambda host: host.run(argv, timeout=10, check=False).ok):
                 return
     raise NotConverged(
-        f"timed out after {seconds:.0f} s waiting for {name} to boot and start Docker",
-        hint="check its console, then run kbpg diagnose",
+        f"timed out after {attempts.seconds:.0f} s waiting for {name} to boot and start Docker",
+        hint=_NOT_RETURNED_HINT,
     )
 
 

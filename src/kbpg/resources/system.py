@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from kbpg.engine.facts import Facts, ShellFact
@@ -47,10 +48,15 @@ def install_packages(runtime: Runtime, packages: Sequence[str]) -> None:
     _run_apt_get(runtime, "install", "--no-install-recommends", *wanted)
 
 
-def upgrade_packages(runtime: Runtime) -> None:
-    """Install the upgrades from all sources that can be reached. Raises `CommandFailed`."""
+def await_other_apt(runtime: Runtime) -> None:
+    """Wait up to 300 s for another apt process to finish."""
+    with suppress(CommandFailed):
+        _run_apt_get(runtime, "check")
+
+
+def update_reachable_package_lists(runtime: Runtime) -> None:
+    """Raises `CommandFailed`."""
     _run_apt_get(runtime, "update")
-    install_upgrades(runtime)
 
 
 def update_package_lists(runtime: Runtime) -> None:

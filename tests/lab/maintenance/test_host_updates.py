@@ -4,6 +4,7 @@ from datetime import timedelta
 
 import pytest
 from tests.lab.harness import DB
+from tests.lab.host_packages import OFFER_UPGRADE, PACKAGE, local_apt_source
 from tests.lab.load import no_client_errors
 from tests.lab.watching import watching
 from tests.lab.windows import (
@@ -13,39 +14,16 @@ from tests.lab.windows import (
     shorten_certificate,
 )
 
-PACKAGE = "docker-kbpg-test"
-USE_LOCAL_SOURCE = """
-mkdir -p /var/tmp/debs && cd /var/tmp/debs && : > Packages
-echo 'deb [trusted=yes] file:/var/tmp/debs ./' > sources.list
-echo 'Dir::Etc::SourceList "/var/tmp/debs/sources.list";
-Dir::Etc::SourceParts "/dev/null";' > /etc/apt/apt.conf.d/99test
-"""
-OFFER_UPGRADE = rf"""
-set -e; umask 022; cd /var/tmp/debs; mkdir -p root/DEBIAN
-build() {{
-  printf 'Package: {PACKAGE}\nVersion: %s\nArchitecture: all\nMaintainer: x\nDescription: x\n' $1 >root/DEBIAN/control
-  dpkg-deb --build root test.deb
-}}
-build 1; dpkg -i test.deb
-printf '#!/bin/sh\n%s\n' "$POSTINST" > root/DEBIAN/postinst; chmod 755 root/DEBIAN/postinst
-build 2
-cp root/DEBIAN/control Packages
-printf 'Filename: ./test.deb\nSize: %s\nSHA256: %.64s\n' $(stat -c %s test.deb) "$(sha256sum test.deb)" >> Packages
-apt-get update
-"""
-CLEAN_UP = f"dpkg --purge {PACKAGE}; rm -rf /var/tmp/debs /etc/apt/apt.conf.d/99test /run/reboot-required"
-
 
 @pytest.fixture
-def local_apt_source(cluster):
-    cluster.everywhere(USE_LOCAL_SOURCE)
-    yield
-    cluster.everywhere(CLEAN_UP)
+def apt_source(cluster):
+    with local_apt_source(cluster):
+        yield
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.layout("monitored")
-def test_hosts_are_updated_one_at_a_time_once_the_cluster_is_resumed(cluster, local_apt_source):
+def test_hosts_are_updated_one_at_a_time_once_the_cluster_is_resumed(cluster, apt_source):
     open_window_with_expiring_certificates(cluster, ["certificates", "packages", "reboots"])
     files = shared_files(cluster)
     primary = cluster.leader()

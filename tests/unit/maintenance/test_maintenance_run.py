@@ -16,8 +16,10 @@ from kbpg.__main__ import run_command_line
 from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials import certificate_store, file
 from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.lock import LockTaken
 from kbpg.engine.options import Options
 from kbpg.errors import HostError
+from kbpg.hosts.host import Output
 from kbpg.maintenance.cli import readiness, run, status, tasks, window_run
 from kbpg.maintenance.health.diagnosis import MAINTENANCE_CHECKS
 from kbpg.maintenance.operations import due
@@ -68,6 +70,7 @@ class Cluster:
         monkeypatch.setattr("kbpg.engine.canary.WriteCanary.start", lambda _: None)
         monkeypatch.setattr(readiness, "all_steps", lambda _: (STEP,))
         monkeypatch.setattr(readiness, "collect_status", lambda *_: self.health.snapshot())
+        monkeypatch.setattr(tasks.image_update, "needs_rollback", lambda *_: False)
         monkeypatch.setattr(status, "switchover_warnings", lambda _: [])
         monkeypatch.setattr(tasks, "runs_controller", lambda host, _: host.name == self.controller)
         monkeypatch.setattr(tasks.reboot, "find_primary", lambda _: "db-1")
@@ -149,6 +152,7 @@ OBSTACLES = {
     ),
     "do not match the inventory": lambda cluster: cluster.hosts["db-3"].files.pop(METRICS),
     "px-2: timed out": lambda cluster: cluster.hosts.pop("px-2"),
+    "taken the lock": lambda _: raising(LockTaken("another command has taken the lock"))(),
     "a restore": leave_restore(to="db-3"),
     "an import": leave_file("import.json"),
 }
@@ -286,3 +290,31 @@ def test_a_restore_that_finished_while_a_host_was_down_is_no_obstacle(cluster):
     leave_restore(to="db-2")(cluster)
     cluster.kbpg("maintenance run")
     assert len(cluster.rebooted) == 3
+
+
+def test_an_interrupted_image_update_is_rolled_back_before_any_health_check(cluster, monkeypatch):
+    cluster.edit("[reboots]", "[certificates, images]")
+    cluster.kbpg("apply-all")
+    cluster.health.off("db-3")
+    update = tasks.image_update
+    monkeypatch.setattr(update, "needs_rollback", lambda *_: True)
+    monkeypatch.setattr(update, "roll_back_interrupted", lambda *_: setattr(cluster, "health", Scenario()))
+    monkeypatch.setattr(update, "update_images", lambda *_, **__: ImageUpdate(Outcome.UP_TO_DATE))
+    assert "rolled back an interrupted image update" in cluster.kbpg("maintenance run")
+
+
+def test_an_unfinished_package_fails_every_run_until_it_is_repaired(cluster, monkeypatch):
+    cluster.edit("[reboots]", "[packages, reboots]")
+    cluster.kbpg("apply-all")
+    states = {"db-2": "half-configured grub-pc\n"}
+    monkeypatch.setattr(tasks.packages, "read_system_info", lambda _: None)
+    for each in cluster.hosts.values():
+        each.programs["env"] = lambda *_: Output(0, "")
+        each.programs["sh"] = lambda host, *_: Output(0, states.get(host.name, ""))
+    for command, code in (("run", 1), ("run --now", 1), ("status", 0)):
+        assert "db-2: the setup of grub-pc has not finished" in cluster.kbpg(f"maintenance {command}", code)
+    assert cluster.findings() == ["maintenance-failed"]
+    assert not cluster.rebooted
+    states.clear()
+    cluster.kbpg("maintenance run --now")
+    assert not cluster.findings()

@@ -15,12 +15,19 @@ from tests.fakes.small_cluster import DATABASES, PROXIES, context, stage
 
 from kbpg.cli import images as images_cli
 from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.lock import HostLocks, LockTaken
 from kbpg.engine.model import CLUSTER, CONTROLLER, Step
 from kbpg.engine.run import Run
 from kbpg.errors import Refused
 from kbpg.hosts.host import Output
 from kbpg.operations import container_rollout, image_bundle, images
-from kbpg.operations.image_update import ImageUpdatePhase, Outcome, update_images
+from kbpg.operations.image_update import (
+    ImageUpdatePhase,
+    Outcome,
+    needs_rollback,
+    roll_back_interrupted,
+    update_images,
+)
 from kbpg.records.applied import with_recorded_images
 from kbpg.records.keeper import Records, applied_facts
 from kbpg.resources.container import Container, ContainerConfiguration, ContainerSpec
@@ -331,3 +338,37 @@ def test_a_manual_update_can_be_rolled_back_after_an_idle_window(cluster, monkey
     cluster.apply()
     assert (cluster.versions(DATABASES), cluster.versions(PROXIES)) == ({"2"}, {"1"})
     assert "next maintenance window" in console.log_line.call_args.args[0]
+
+
+@pytest.mark.parametrize("status", ["running", "restarting", "exited", None])
+def test_a_killed_update_is_rolled_back_whatever_became_of_its_container(cluster, status):
+    cluster.available[PATRONI] = "broken"
+    with killed_at(ImageUpdatePhase.ROLL_BACK, cluster.machines.values()):
+        cluster.update()
+    containers = cluster.hosts[DATABASES[1]].containers
+    if status:
+        containers["service"]["State"]["Status"] = status
+    else:
+        containers.clear()
+    assert needs_rollback(cluster.open(), cluster.records)
+    roll_back_interrupted(cluster.open(), cluster.records)
+    assert cluster.versions(DATABASES) == {"1"}
+    assert not needs_rollback(cluster.open(), cluster.records)
+
+
+def test_a_build_yields_the_lock_and_no_rollback_interferes_with_the_emergency(cluster):
+    cluster.available[PATRONI] = "2"
+    node = cluster.hosts[DATABASES[1]]
+
+    def build(host, argv, stdin):
+        assert node.held.sent.endswith(b"yields yes\n")
+        node.held.release()
+        node.containers["service"]["State"]["Status"] = "exited"
+        return cluster._build(host, argv, stdin)
+
+    for host in cluster.machines.values():
+        host.programs["env"] = build
+    with HostLocks.acquire(cluster.hosts.values(), who="root", doing="maintenance run") as locks:
+        assert isinstance(cluster.update(locks=locks).error, LockTaken)
+    assert cluster.versions(DATABASES) == {"1"}
+    assert not needs_rollback(cluster.open(), cluster.records)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from kbpg.backup.services.restore_state import pending_restore
 from kbpg.cluster.assessment.verdict import ClusterVerdict
 from kbpg.engine.gather import make_cluster_runtime
@@ -58,9 +60,9 @@ def require_no_other_operation(session: Session, options: Options) -> None:
         raise Refused("another operation has not finished", detail=found, hint=_command(session, "diagnose"))
 
 
-def require_healthy(session: Session, seconds: float) -> None:
+def require_healthy(session: Session, seconds: float, heed_stop: Callable[[], None] = lambda: None) -> None:
     """Wait that long for `kbpg status` to report healthy. A paused cluster does not."""
-    for _ in Poll(seconds, HEALTH_INTERVAL):
+    for _ in Poll(seconds, HEALTH_INTERVAL, after_miss=heed_stop):
         health = collect_status(session.context, session.hosts, session.unreachable).health
         if health.verdict is ClusterVerdict.HEALTHY:
             return

@@ -6,15 +6,16 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from functools import partial
 
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.session_setup import open_session_with_spinner
-from kbpg.engine.lock import to_user_error
+from kbpg.engine.lock import LockTaken, to_user_error
 from kbpg.engine.options import Options
 from kbpg.errors import Exit
-from kbpg.inventory.maintenance import Maintenance, Window
+from kbpg.inventory.maintenance import Maintenance, Task, Window
 from kbpg.maintenance.cli.status import format_run
-from kbpg.maintenance.cli.tasks import TASK_FUNCTIONS
+from kbpg.maintenance.cli.tasks import TASK_FUNCTIONS, roll_back_interrupted_update
 from kbpg.maintenance.cli.window_run import COMMAND, ContainedFailure, Postponed, WindowRun, read_state
 from kbpg.maintenance.services.state import Result, RunRecord
 from kbpg.needs import READ_FOR_DIAGNOSIS
@@ -62,29 +63,34 @@ def _run_tasks(run: WindowRun) -> None:
     """Stop at the first error that is not contained, and put the result into the run's record."""
     record = run.record
     errors: list[Exception] = []
-    for task in run.schedule.ordered_tasks:
-        if task in record.finished_tasks:
-            continue
-        run.console.log_line(f"maintenance: {task}", Style.TITLE)
+    remaining = [task for task in run.schedule.ordered_tasks if task not in record.finished_tasks]
+    work = [(task, partial(_run_task, run, task)) for task in remaining]
+    if "images" in remaining:
+        work.insert(0, ("images", partial(roll_back_interrupted_update, run)))
+    for task, action in work:
         try:
-            TASK_FUNCTIONS[task](run)
+            action()
         except Exception as error:  # noqa: BLE001 (an unrecorded failure would be repeated, and raise no alert)
             errors.append(error)
             text = "\n".join(to_user_error(error).lines())
             record.reason += run.options.mask_secrets(f"{task}: {text}").splitlines()
             if not isinstance(error, ContainedFailure):
                 break
-        else:
-            record.finished_tasks.append(task)
     if errors:
-        record.result = Result.SKIPPED if isinstance(errors[0], Postponed) else Result.FAILED
+        record.result = Result.SKIPPED if isinstance(errors[0], Postponed | LockTaken) else Result.FAILED
     else:
         record.result = Result.DONE
 
 
+def _run_task(run: WindowRun, task: Task) -> None:
+    run.console.log_line(f"maintenance: {task}", Style.TITLE)
+    TASK_FUNCTIONS[task](run)
+    run.record.finished_tasks.append(task)
+
+
 @contextmanager
 def _stopping_on_sigterm(run: WindowRun) -> Iterator[None]:
-    """Let `systemctl stop` end the run after the current rollout or host."""
+    """Let `systemctl stop` end the run: at once if it only waits, or else after the current change."""
 
     def request_stop(signum: int, frame: object) -> None:
         run.stop_requested = True

@@ -14,6 +14,7 @@ from kbpg.errors import NotConverged
 from kbpg.hosts.reconnecting import ReconnectingHosts, connect_one
 from kbpg.inventory.maintenance import Task
 from kbpg.local import format_kbpg_command
+from kbpg.maintenance.cli import readiness
 from kbpg.maintenance.cli.window_run import ContainedFailure, Postponed, WindowRun, postponing_on_error
 from kbpg.maintenance.operations import certificates, packages
 from kbpg.maintenance.services.host_updates import reboot_reason, runs_controller
@@ -39,6 +40,23 @@ def renew_certificates(run: WindowRun) -> None:
     run.verify_health()
 
 
+def roll_back_interrupted_update(run: WindowRun) -> None:
+    """This precedes all tasks and their health checks, because the update may be why the cluster is unhealthy."""
+    with run.checking_session() as session:
+        runtime = runtime_for_session(session, run.console)
+        if not (session.records and image_update.needs_rollback(runtime, session.records)):
+            return
+        readiness.require_no_other_operation(session, run.options)
+        reboot.require_not_paused(runtime)
+        run.heed_stop()
+    with run.working_session() as session:
+        assert session.records is not None  # noqa: S101 (every session with the lock has them)
+        run.save(session)
+        runtime = runtime_for_session(session, run.console)
+        image_update.roll_back_interrupted(runtime, session.records, StepPrinter(run.console))
+    run.record.changes.append("rolled back an interrupted image update")
+
+
 def update_images(run: WindowRun) -> None:
     obstacle: Postponed | None = None
     is_plan_unchecked: bool
@@ -46,7 +64,7 @@ def update_images(run: WindowRun) -> None:
     def may_start() -> bool:
         nonlocal obstacle, is_plan_unchecked
         try:
-            with postponing_on_error():
+            with session.locks.yielding(), postponing_on_error():
                 run.require_ready(session)
             if is_plan_unchecked:
                 run.begin_change(session)
@@ -57,7 +75,7 @@ def update_images(run: WindowRun) -> None:
 
     with run.locked_session() as session:
         assert session.records is not None  # noqa: S101 (every session with the lock has them)
-        # The plan shows the containers of an interrupted update until they have been rolled back
+        # The plan may show the remains of an interrupted update until they have been cleaned up
         is_plan_unchecked = session.records.record.images.unfinished is not None
         if is_plan_unchecked:
             run.save(session)
@@ -68,6 +86,7 @@ def update_images(run: WindowRun) -> None:
             session.records,
             window_start=run.window.start if run.window else run.record.started,
             may_start=may_start,
+            locks=session.locks,
             listener=StepPrinter(run.console),
         )
     for each in update.changes:
@@ -85,9 +104,9 @@ def update_images(run: WindowRun) -> None:
 
 def upgrade_packages(run: WindowRun) -> None:
     def upgrade(session: Session, runtime: Runtime) -> str:
-        return f"upgraded {', '.join(packages.upgrade_host(runtime))}"
+        return f"upgraded {', '.join(packages.upgrade_host(runtime, session.locks))}"
 
-    with run.locked_session() as session:
+    with run.locked_session() as session, session.locks.yielding():
         due = packages.find_upgradable_hosts(runtime_for_session(session, run.console))
     _change_one_host_at_a_time(run, due, upgrade)
 
@@ -96,7 +115,7 @@ def reboot_hosts(run: WindowRun) -> None:
     def reboot_host(session: Session, runtime: Runtime) -> str:
         connect = partial(connect_one, session.context.inventory, run.options, session.journal)
         with ReconnectingHosts(connect, session.hosts) as links:
-            reboot.reboot(runtime, links, upgrade=False)
+            reboot.reboot(runtime, links, session.locks, upgrade=False, heed_stop=run.heed_stop)
         return f"rebooted, because {due[runtime.place]}"
 
     with run.locked_session() as session:

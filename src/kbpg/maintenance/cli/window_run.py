@@ -80,14 +80,29 @@ class WindowRun:
     def locked_session(self) -> Iterator[Session]:
         """Lock the hosts if work may start, or raise `Postponed`.
 
-        An unhealthy cluster is never locked, because someone may be about to repair it.
+        An unhealthy cluster is not locked, because someone may be about to repair it.
         """
+        self.require_time()
+        with self.checking_session() as reading:
+            self.require_ready(reading)
+        with self.working_session() as session:
+            yield session
+
+    @contextmanager
+    def checking_session(self) -> Iterator[Session]:
+        """It has no lock, and every error in it becomes `Postponed`."""
+        with (
+            postponing_on_error(),
+            open_session_with_spinner(self.options, self.console, COMMAND, CHECK_NEEDS) as session,
+        ):
+            readiness.require_applied_inventory(session)
+            yield session
+
+    @contextmanager
+    def working_session(self) -> Iterator[Session]:
+        """Lock the hosts, whatever the cluster's health. Raises `Postponed`."""
         with ExitStack() as stack:
             with postponing_on_error():
-                self.require_time()
-                with open_session_with_spinner(self.options, self.console, COMMAND, CHECK_NEEDS) as reading:
-                    readiness.require_applied_inventory(reading)
-                    self.require_ready(reading)
                 session = stack.enter_context(
                     open_session_with_spinner(self.options, self.console, COMMAND, WORK_NEEDS)
                 )
@@ -103,12 +118,15 @@ class WindowRun:
 
     def require_ready(self, session: Session) -> None:
         readiness.require_no_other_operation(session, self.options)
-        readiness.require_healthy(session, 0 if session.unreachable else SETTLE_SECONDS)
+        readiness.require_healthy(session, 0 if session.unreachable else SETTLE_SECONDS, self.heed_stop)
         self.require_time()
 
-    def require_time(self) -> None:
+    def heed_stop(self) -> None:
         if self.stop_requested:
             raise Postponed("kbpg was asked to stop")
+
+    def require_time(self) -> None:
+        self.heed_stop()
         if self.window and datetime.now(UTC) >= self.window.cutoff:
             raise Postponed(
                 f"too little time is left in the window, which ends {self.schedule.format_time(self.window.end)}",

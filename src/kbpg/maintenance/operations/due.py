@@ -12,6 +12,7 @@ from kbpg.errors import HostError
 from kbpg.inventory.maintenance import Task
 from kbpg.inventory.model import Inventory
 from kbpg.maintenance.services.host_updates import may_interrupt_services, pending_packages, reboot_reason
+from kbpg.operations.package_setup import unfinished_packages
 
 NO_IMPACT = "none"
 
@@ -60,7 +61,11 @@ def _due_images(runtime: Runtime) -> Iterator[DueWork]:
 
 def _due_packages(runtime: Runtime) -> Iterator[DueWork]:
     for name, host in runtime.hosts.items():
-        if packages := pending_packages(host):
+        if unfinished := unfinished_packages(host):
+            yield DueWork(
+                "packages", name, f"the setup of {', '.join(unfinished)} has not finished", "unknown"
+            )
+        elif packages := pending_packages(host):
             may_restart = may_interrupt_services(packages)
             impact = _restart_impact(runtime.context.inventory, name) if may_restart else NO_IMPACT
             yield DueWork("packages", name, ", ".join(packages), impact)
