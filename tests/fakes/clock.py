@@ -64,6 +64,7 @@ class Clock:
         self.settle(thread)
         if thread.is_alive():
             assert timeout is not None, "a blocked thread is joined without a timeout"
+            self._settle_batch_of(thread)
             end = self.now + timeout
             while thread.is_alive() and self._run_next_timer(end):
                 self.settle(thread)
@@ -74,6 +75,13 @@ class Clock:
         """Let all blocked threads continue."""
         for woken in list(self._blocked.values()):
             woken.set()
+
+    def _settle_batch_of(self, thread: threading.Thread) -> None:
+        """A thread that was started together with this one must not begin its work at a later time."""
+        if threading.current_thread() is threading.main_thread():
+            for other in list(self._parents):
+                if type(other) is type(thread) and self._parents[other] is self._parents[thread]:
+                    self.settle(other)
 
     def _is_blocked(self, thread: threading.Thread) -> bool:
         blocked = set(self._blocked)
