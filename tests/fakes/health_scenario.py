@@ -12,6 +12,7 @@ from typing import Any
 
 from tests.fakes.certificates import placeholders
 from tests.fakes.fake_docker import listed
+from tests.fakes.probe_results import passed_probes
 
 from kbpg.backup.health.queries import RepositorySpaceFact
 from kbpg.backup.resources.repository import StanzasFact
@@ -23,7 +24,9 @@ from kbpg.backup.services.pgbackrest import SeenBackup, Stanza, repository_confi
 from kbpg.backup.services.wal_stream import DataLossWindow, SafeFact
 from kbpg.capabilities import CAPABILITIES
 from kbpg.cdc.services.slots import NodeSlots, SlotsFact
+from kbpg.cluster.assessment.host_promises import list_services
 from kbpg.cluster.assessment.queries import PostgresStatus, ReplicationConnection
+from kbpg.cluster.assessment.write_promise import WriteObstaclesFact, pooled_sessions
 from kbpg.cluster.log_promise import LogTail, LogTailFact
 from kbpg.credentials import scram
 from kbpg.credentials.certificate_store import StoredCertificates
@@ -208,6 +211,15 @@ class Scenario:
                 self.named.setdefault(host, {})[fact.key] = fact
                 self.answers.setdefault(host, {})[fact.key] = self._answer(host, fact)
         self.settle(self.context)
+        self._answer_probes()
+
+    def _answer_probes(self) -> None:
+        """A diagnosis runs these after its first round."""
+        for service in list_services(self.context):
+            fact = service.new_probes(self.context, self.context.db_names)
+            self.answers[service.host][fact.key] = passed_probes(fact)
+        for proxy in self.context.proxy_names:
+            self.answers[proxy] |= {each.key: True for each in pooled_sessions(self.context)}
 
     def answer_adoption_queries(self) -> None:
         """A diagnosis adds these if a cluster record is missing."""
@@ -388,6 +400,7 @@ class Scenario:
             SystemFact: DEBIAN,
             DaemonFileFact: DaemonFile("/etc/docker/daemon.json", 812, {}, b'{"live-restore": true}'),
             HardwareFact: Hardware(8 * GB, 4),
+            WriteObstaclesFact: {},
             SwappedFact: 0,
             LoggedPagesFact: (),
             PathMtuFact: {},

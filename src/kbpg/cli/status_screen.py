@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
@@ -18,13 +18,16 @@ from kbpg.cli.console import (
     with_leading_blank_line,
 )
 from kbpg.cluster.assessment.problem import Problem
+from kbpg.cluster.assessment.promises import Outcome, Promise
 from kbpg.cluster.assessment.state import (
     MemberStatus,
     ProxyStatus,
     format_replication_lag,
 )
 from kbpg.cluster.assessment.verdict import ClusterVerdict
+from kbpg.cluster.assessment.verifications import PromiseStatus, summarize_promises
 from kbpg.health.status import ClusterStatus, DowntimePrediction, Endpoints
+from kbpg.meter import format_estimate
 
 SCREEN_HEIGHT = 30
 """Screen height in lines, for five hosts. Problems that do not fit are only counted."""
@@ -86,6 +89,7 @@ def status_to_json(status: ClusterStatus) -> dict[str, Any]:
         "raft": state["consensus"],
         "endpoints": status.endpoints and asdict(status.endpoints),
         "predicted": [asdict(each) for each in status.predicted],
+        "promises": {name.value: asdict(each) for name, each in summarize_promises(health).items()},
         "notes": status.notes,
         **{key: value for section in status.sections for key, value in section.json.items()},
     }
@@ -218,6 +222,27 @@ def labelled_summary_lines(status: ClusterStatus) -> Iterable[tuple[str, str]]:
         yield "predicted", _describe_predicted_rto(status.predicted)
     for section in status.sections:
         yield from section.lines
+    yield from _describe_promises(summarize_promises(status.health))
+
+
+_PROMISE_LABELS = {Outcome.OK: "verified", Outcome.FAILED: "broken", Outcome.UNKNOWN: "unknown"}
+
+
+def _describe_promises(promises: Mapping[Promise, PromiseStatus]) -> Iterable[tuple[str, str]]:
+    """Yield one line for each outcome. The reasons for failures are among the problems."""
+    for outcome, label in _PROMISE_LABELS.items():
+        matching = {name: each for name, each in promises.items() if each.outcome is outcome}
+        text = ", ".join(f"{name}{_format_age(each.age_seconds)}" for name, each in matching.items())
+        if outcome is Outcome.UNKNOWN and matching:
+            text += f" ({next(iter(matching.values())).detail})"
+        if matching:
+            yield label, text
+
+
+def _format_age(seconds: float | None) -> str:
+    if seconds is None:
+        return ""
+    return " now" if seconds < 1 else f" {format_estimate(seconds)} ago"
 
 
 def _describe_endpoints(endpoints: Endpoints) -> str:

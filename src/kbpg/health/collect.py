@@ -7,20 +7,23 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from kbpg.cluster.assessment.queries import AssessmentQueries
+from kbpg.cluster.assessment.verdict import assess
 from kbpg.engine.context import Context
-from kbpg.engine.facts import FactsByHost, merge_facts
+from kbpg.engine.facts import Facts, FactsByHost, merge_facts
 from kbpg.errors import HostError
 from kbpg.health.batch import QUERY_TIMEOUT, query_hosts
 from kbpg.health.diagnosis_hooks import DiagnosisHooks
 from kbpg.health.follow_up import follow_up_queries
 from kbpg.health.port_timeouts import confirm_connect_timeouts
+from kbpg.health.promise_queries import catalog_queries, diagnosis_probes, run_probes
 from kbpg.health.queries import (
     StepResources,
     build_diagnosis_queries,
+    checked_containers,
     list_step_resources,
 )
-from kbpg.health.slowness import DIAGNOSIS_PATIENCE
-from kbpg.health.snapshot import Snapshot
+from kbpg.health.slowness import DIAGNOSIS_PATIENCE, find_slow_hosts
+from kbpg.health.snapshot import UNEXPECTED_RESPONSE, Snapshot
 from kbpg.hosts.host import Reader
 from kbpg.records.applied import APPLIED_STATE, with_recorded_images
 from kbpg.services.serving import effective_context
@@ -57,11 +60,23 @@ def take_snapshot(
         deadline += SECONDS_PER_DATABASE * max(map(len, further.values()))
         facts = facts.merged_with(query_hosts(hosts, further, deadline=deadline))
     facts = confirm_connect_timeouts(context, hosts, facts)
+    facts = run_probes(hosts, facts, _probes(context, facts, unreachable))
     return Snapshot(context, facts, items, unreachable, time.time())
+
+
+def _probes(context: Context, facts: Facts, unreachable: Mapping[str, HostError] | None) -> FactsByHost:
+    try:
+        health = assess(context, facts, AssessmentQueries.for_cluster(context), unreachable)
+    except UNEXPECTED_RESPONSE:  # the checks report it
+        return {}
+    probes = diagnosis_probes(context, health)
+    slow = [name for name, each in find_slow_hosts(facts, probes).items() if not each.is_expected]
+    without_docker = [name for name in probes if facts.get_error(checked_containers(context, name), name)]
+    return {name: each for name, each in probes.items() if name not in (*slow, *without_docker)}
 
 
 def snapshot_queries(context: Context, items: StepResources) -> FactsByHost:
     """Return all queries by host: those of the assessment, of the capabilities' checks and of the core's."""
     assessment = AssessmentQueries.for_cluster(context).by_host(context)
     added = [hooks.facts(context) for hooks in context.capabilities.hooks(DiagnosisHooks)]
-    return merge_facts(assessment, *added, build_diagnosis_queries(context, items))
+    return merge_facts(assessment, catalog_queries(context), *added, build_diagnosis_queries(context, items))

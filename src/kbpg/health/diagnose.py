@@ -31,6 +31,7 @@ from kbpg.health.checks import (
     network,
     patroni,
     postgres,
+    promises,
     proxies,
     raft,
     replication,
@@ -99,6 +100,7 @@ def all_checks(capabilities: Capabilities) -> tuple[Check, ...]:
         *proxies.PAUSE_CHECKS,
         *hosts.SECURITY_CHECKS,
         *containers.DRIFT_CHECKS,
+        *promises.CHECKS,
     )
 
 

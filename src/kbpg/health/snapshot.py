@@ -23,7 +23,7 @@ from kbpg.health.queries import (
     checked_containers,
 )
 from kbpg.health.slowness import Slowness, find_slow_hosts
-from kbpg.health.status_hooks import with_capability_problems
+from kbpg.health.status_hooks import complete_assessment
 from kbpg.hosts.host import Reader, format_ssh_command
 from kbpg.inventory.hosts import Host
 from kbpg.local import DEFAULT_INVENTORY
@@ -74,7 +74,7 @@ class Snapshot:
         """The assessment, and how often it lacked a fact."""
         facts = CountedFacts(self.facts)
         found = assess(self.context, facts, AssessmentQueries.for_cluster(self.context), self.unreachable)
-        return with_capability_problems(found, self.context, facts), facts.missed
+        return complete_assessment(found, self.context, facts), facts.missed
 
     @property
     def health(self) -> Assessment:

@@ -12,8 +12,9 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, SqlFact, merge_facts
 from kbpg.errors import HostError
 from kbpg.health.batch import query_hosts
+from kbpg.health.promise_queries import catalog_queries, run_probes, status_probes, stored_result_queries
 from kbpg.health.slowness import STATUS_PATIENCE, find_slow_hosts
-from kbpg.health.status_hooks import StatusHooks, StatusSection, with_capability_problems
+from kbpg.health.status_hooks import StatusHooks, StatusSection, complete_assessment
 from kbpg.hosts.host import Reader
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import predict_recovery_times
@@ -88,7 +89,7 @@ def build_status(
     context: Context, facts: Facts, ask: AssessmentQueries, lost: Mapping[str, HostError]
 ) -> ClusterStatus:
     """Build the status from the results of `ask`; `lost` are the unreachable hosts with their errors."""
-    health = with_capability_problems(assess(context, facts, ask, lost), context, facts)
+    health = complete_assessment(assess(context, facts, ask, lost), context, facts)
     on_primary = facts.for_place(health.state.leader or facts.here)
     complete = ask.postgres and ask.member and ask.pooler
     notes = [] if complete else ["some checks were skipped because the credentials file lacks passwords"]
@@ -166,6 +167,8 @@ def collect_status(
     login = "POSTGRES_APP_PASS" not in missing
     wanted = merge_facts(
         ask.by_host(context),
+        stored_result_queries(context),
+        catalog_queries(context) if ask.postgres else {},
         dict.fromkeys(context.db_names, (*added, *effective_context_facts(context))),
         {name: virtual_ip_queries(context, name, login=login) for name in context.host_names},
     )
@@ -182,6 +185,8 @@ def collect_status(
     details = [
         fact for hooks in context.capabilities.hooks(StatusHooks) for fact in hooks.details(context, facts)
     ]
-    if details and (primary := assess(context, facts, ask, lost).state.leader):
+    health = assess(context, facts, ask, lost)
+    if details and (primary := health.state.leader):
         facts = facts.merged_with(query_hosts(hosts, {primary: details}))
+    facts = run_probes(hosts, facts, status_probes(context, facts, health, log_in=login))
     return build_status(context, facts, ask, lost)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from kbpg.cluster.assessment.problem import Problem
 from kbpg.cluster.assessment.promises import Verification
 from kbpg.cluster.assessment.verdict import Assessment
+from kbpg.cluster.assessment.verifications import core_verifications, with_verifications
 from kbpg.engine.capability import HookKind, Hooks
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
@@ -41,11 +42,12 @@ class StatusHooks(Hooks):
     """Its part of the promises, from results that the hosts have stored. A pure function, like `problems`."""
 
 
-def with_capability_problems(assessment: Assessment, context: Context, facts: Facts) -> Assessment:
+def complete_assessment(assessment: Assessment, context: Context, facts: Facts) -> Assessment:
+    """Add the capabilities' problems, and all verifications of the promises."""
     on_primary = facts.for_place(assessment.state.leader or facts.here)
-    found = (
-        problem
-        for hooks in context.capabilities.hooks(StatusHooks)
-        for problem in hooks.problems(context, on_primary)
-    )
-    return replace(assessment, problems=(*assessment.problems, *found))
+    problems = list(assessment.problems)
+    verifications = list(core_verifications(context, on_primary, assessment))
+    for hooks in context.capabilities.hooks(StatusHooks):
+        problems += hooks.problems(context, on_primary)
+        verifications += hooks.verifications(context, on_primary)
+    return with_verifications(replace(assessment, problems=tuple(problems)), verifications)

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from kbpg.node import first_primary, startup
+from kbpg.node import first_primary, startup, verify_periodically
 from kbpg.node.adapter.node import STANDBY_LEADER, WRITABLE_ROLES, Node
 from kbpg.node.election import Election
 from kbpg.node.monitor import Monitor
@@ -29,6 +29,7 @@ class Extension:
         self.monitor.start()
         self.site.start()
         TableStatistics(self.node).start()
+        verify_periodically.start(self.node)
 
     def run_cycle(self, patroni_cycle: Callable[[], str]) -> str:
         """Return the line for Patroni's log. A fenced node skips Patroni's cycle, which would start PostgreSQL."""

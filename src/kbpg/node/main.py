@@ -3,6 +3,7 @@
     watchdog COMMAND...              run COMMAND, which is one of the next two, under the watchdog
     guard patroni DIRECTORY          run Patroni with kbpg's hooks
     replica_guard patroni DIRECTORY  the same on a replica-only host
+    verify DIRECTORY PEER...         print whether this node would start again, and could follow each PEER
     check                            fail unless every hook fits the installed Patroni; for the image build
 
 Imports are deferred, because the watchdog must not load Patroni.
@@ -56,6 +57,10 @@ def main() -> None:
             run_patroni(command, started_as_replica=False)
         case ["replica_guard", *command]:
             run_patroni(command, started_as_replica=True)
+        case ["verify", directory, *peers]:
+            from kbpg.node import verify
+
+            verify.print_results(directory, peers)
         case ["check"]:
             check_hooks()
         case _:

@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from kbpg.cluster.consensus_members import read_consensus, request_member_removal
+from kbpg.cluster.disruption import require_remaining_nodes_connect
 from kbpg.cluster.patroni_change import patch_dynamic_config, wake_patroni
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.switchover import switchover
@@ -254,6 +255,7 @@ class Removal:
     def _hand_over(self) -> None:
         candidates = list_switchover_candidates(self._runtime, self.primary)
         best = next(each for each in candidates if each.name in self._target.topology.voters)
+        require_remaining_nodes_connect(self._runtime, self.primary, self._target.topology.voters)
         self.primary = switchover(self._runtime, leaving=self.primary, to=best.name).leader
         if self.primary not in self._target.topology.voters:
             raise NotConverged(

@@ -52,6 +52,11 @@ class ImageCheckedRollout(OneNodeAtATime):
         self._working = containers.get(PATRONI) if status and status.is_running else None
         super().before_change(runtime, impact)
 
+    def _verify_promises(self, runtime: Runtime) -> None:
+        """During an adoption, an upgrade or a rotation, the files are not meant for the running containers."""
+        if not (self._adopting or self._context.sibling or self._context.credentials.previous):
+            super()._verify_promises(runtime)
+
     def _roll_back(self, runtime: Runtime, previous: Mapping[str, Any] | None = None) -> list[str]:
         """Also give the node its previous container back. Nodes that run with the new one keep it."""
         context = self._context

@@ -10,6 +10,7 @@ from typing import Any
 from kbpg.cluster.assessment.problem import Blocks
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import assess
+from kbpg.cluster.disruption import require_nodes_return
 from kbpg.cluster.node_progress import NodeProgress, poll_while_advancing
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions
 from kbpg.cluster.restart import REJOIN_TIMEOUT, await_rewind, restart_postgresql
@@ -39,9 +40,9 @@ LISTEN_DEADLINE = 10.0
 class OneNodeAtATime:
     """Changes db hosts one at a time: first those that need no restart, then the replicas, the primary last.
 
-    Before a serving node is restarted, it must have no `Assessment.restart_blockers`. The primary is restarted
-    only after a switchover. Replicas that are not streaming come first, then those that lag, since they would block
-    the restart of the others.
+    Before a serving node is restarted, it must have no `Assessment.restart_blockers`, and its probes must not fail.
+    The primary is restarted only after a switchover. Replicas that are not streaming come first, then those that lag,
+    since they would block the restart of the others.
 
     Nodes that are down are started in the order of their Raft addresses, each once the previous one is listening: a
     member connects to those whose address sorts before its own, as text, and retries only after a second
@@ -94,13 +95,18 @@ class OneNodeAtATime:
         own = node_parameters(self._context.inventory, runtime.place)
         self._unapplied = [row for row in rows if row[0] not in own]
         if not self._context.inventory.has_failover:
+            self._verify_promises(runtime)
             return
         self._require_safe_restart(runtime)
+        self._verify_promises(runtime)
         self._joining = False
         if self._is_primary(runtime.facts, runtime.place):
             self._prepare_primary_restart(runtime)
         elif not is_receiving_wal(runtime.facts, self._node, runtime.place):
             await_rewind(runtime, runtime.place)
+
+    def _verify_promises(self, runtime: Runtime) -> None:
+        require_nodes_return(runtime, runtime.place)
 
     def _require_safe_restart(self, runtime: Runtime) -> None:
         """Wait for as long as all blockers may resolve by themselves. Raises `NotConverged`."""

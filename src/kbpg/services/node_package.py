@@ -10,7 +10,7 @@ from kbpg import checkpointer, durable, node, own_sessions, wal
 from kbpg.services.agent_zip import build_agent_zip
 
 NODE_ZIP = "node.zip"
-NODE_REVISION = 4
+NODE_REVISION = 5
 """A changed package is always installed, but only a new revision restarts Patroni.
 tests/unit/services/test_script_revisions.py fails until each edit has been classified."""
 GUARD = "guard"

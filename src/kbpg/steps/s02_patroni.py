@@ -17,6 +17,7 @@ from kbpg.resources.adoption import (
 )
 from kbpg.resources.certificate_names import HaproxyServerNames
 from kbpg.resources.databases import Role
+from kbpg.resources.early_repair import EarlyRepair
 from kbpg.resources.files import File
 from kbpg.resources.former_scripts import RemovedFormerScripts
 from kbpg.resources.identity import (
@@ -155,6 +156,7 @@ def _managed_node_stages(context: Context, rollout: Rollout) -> Sequence[Stage]:
     files = tuple(Placed(host.name, file) for host in hosts for file in patroni_file_resources(context, host))
     pools = tuple(Placed(host.name, ShrunkPools(context, host)) for host in context.inventory.proxies)
     nodes = tuple(p for host in hosts for p in patroni_container_resources(context, host))
+    logins = (*_replication_roles(context), RewindPrivileges(context, REWIND_USER))
     return (
         Stage("certificate names", on_each(context.proxy_names, HaproxyServerNames(context, reload))),
         Stage("new servers", on_each(context.proxy_names, HaproxyNewServers(context, reload))),
@@ -165,6 +167,7 @@ def _managed_node_stages(context: Context, rollout: Rollout) -> Sequence[Stage]:
         Stage("previous versions", (Placed(CLUSTER, VersionsRecordedBeforeUpdate(context)),)),
         Stage("libraries", (Placed(CLUSTER, NoObsoleteLibraries(context, patroni_image(context))),)),
         Stage("reload before restart", tuple(early_reload_resource(context, host) for host in hosts)),
+        Stage("replication logins", tuple(Placed(CLUSTER, EarlyRepair(each)) for each in logins)),
         Stage(NODES, nodes, rollout),
     )
 
@@ -249,6 +252,13 @@ def _patroni_roles(context: Context) -> list[Role]:
             superuser=True,
             replication=True,
         ),
+        *_replication_roles(context),
+    ]
+
+
+def _replication_roles(context: Context) -> list[Role]:
+    credentials = context.credentials
+    return [
         Role(context, REPLICATION_USER, credentials.replication_password, replication=True),
         Role(context, REWIND_USER, credentials.rewind_password),
     ]

@@ -1599,6 +1599,8 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "checksum-failure", "checksum-failure-past",  # in test_checksum_findings.py
         "index-invalid", "path-mtu", "temp-files",  # in test_daily_findings.py
         "host-slow",  # in test_slow_hosts.py
+        "writes-fail", "failover-would-fail", "restart-would-fail",
+        "restore-would-fail", "recording-fails",  # in test_promises.py
         "replica-rejoining",  # in test_rejoin_findings.py
         "upgrade-protection-missing",
         "upgrade-in-progress", "upgrade-not-following", "import-in-progress",  # in test_migration_findings.py

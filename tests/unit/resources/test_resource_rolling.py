@@ -27,6 +27,7 @@ from kbpg.resources.parameter_recovery import unapplied_parameters_fact
 from kbpg.resources.patroni import PrimarySettings
 from kbpg.resources.rolling import OneNodeAtATime, RestartOrder
 from kbpg.services.consensus import consensus_store
+from kbpg.services.host_probes import ProbesFact
 from kbpg.services.node_work import NodeWorkFact
 from kbpg.services.patroni import ConfigFact, NodeFact, NodeStatus, StreamingReplica
 from kbpg.services.quorum import ConsensusMember
@@ -163,6 +164,8 @@ class Watched:
         controller = FakeHost("controller")
 
         def refresh(wanted):
+            if any(isinstance(fact, ProbesFact) for facts in wanted.values() for fact in facts):
+                return  # see test_promises.py
             if all(set(facts) <= {NODE, NodeWorkFact()} for facts in wanted.values()):
                 return  # no node makes progress
             if wanted != {place: (unapplied_parameters_fact(CONTEXT),)}:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from kbpg.cluster.assessment.problem import Blocks, Problem, ProblemKind
+from kbpg.cluster.assessment.promises import Verification
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.reader import StateReader
 from kbpg.cluster.assessment.rules import find_problems
@@ -33,6 +34,7 @@ class ClusterVerdict(StrEnum):
 class Assessment:
     state: ClusterState
     problems: tuple[Problem, ...]
+    verifications: tuple[Verification, ...] = ()
 
     def of_kind(self, *kinds: ProblemKind) -> list[Problem]:
         return [problem for problem in self.problems if problem.kind in kinds]

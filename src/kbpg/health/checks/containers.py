@@ -17,6 +17,7 @@ from kbpg.inventory.hosts import Host
 from kbpg.resources.adoption import AdoptionCheck
 from kbpg.resources.container import Container, LoadedConfiguration
 from kbpg.resources.databases import Database, Extension, Role
+from kbpg.resources.early_repair import EarlyRepair
 from kbpg.resources.files import DataDirectoryOwner, File
 from kbpg.resources.first_primary import FirstPrimary
 from kbpg.resources.identity import NotBlockedByPreRestoreData, RemovedFile
@@ -322,6 +323,7 @@ CHECKED_ELSEWHERE: tuple[type[Resource], ...] = (
     Container,
     DataDirectoryOwner,
     Docker,
+    EarlyRepair,
     Extension,
     FirstPrimary,
     Images,

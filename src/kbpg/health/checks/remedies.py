@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -13,6 +12,7 @@ from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.cdc import member_slot_name
 from kbpg.services.invalid_indexes import BUILD_SETTINGS
 from kbpg.services.layout import CONTAINER_UID, PATRONI
+from kbpg.services.psql_command import kbpg_psql_command, quote_for_shell
 
 EVIDENCE_LINES = 6
 
@@ -205,31 +205,9 @@ def format_psql_command(snapshot: Snapshot, host: str, *queries: str) -> str:
     )
 
 
-def kbpg_psql_command(*statements: str, database: str = "", host: str = "") -> str:
-    """Return a command that runs the statements on `host` or the primary; with `database`, until one fails."""
-    from psycopg.conninfo import make_conninfo
-
-    words = [
-        "{kbpg} psql",
-        *([f"--host {host}"] if host else []),
-        *(f"-c {quote_for_shell(s)}" for s in statements),
-    ]
-    if database:  # psql would read a name with "=" or "://" as a connection string
-        target = (
-            database if re.fullmatch(r"\w+", database) else quote_for_shell(make_conninfo(dbname=database))
-        )
-        words.append(f"-- -v ON_ERROR_STOP=1 -d {target}")
-    return " ".join(words)
-
-
 def index_build_command(statements: Iterable[str], database: str) -> str:
     """Return a command that runs the statements on the primary, without limits that a large index would reach."""
     return kbpg_psql_command("; ".join(BUILD_SETTINGS), *statements, database=database)
-
-
-def quote_for_shell(text: str) -> str:
-    """Quote text as one shell word, using double quotes unless it contains characters that are special in them."""
-    return shlex.quote(text) if re.search(r'[$`"\\!\n]', text) else f'"{text}"'
 
 
 def reinit_replica_repair(host: str, leader: str) -> Repair:

@@ -11,10 +11,10 @@ from collections.abc import Iterable, Sequence
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.queries import LOCK_WAIT_SECONDS
 from kbpg.health.check import Check, Observation
-from kbpg.health.checks.remedies import kbpg_psql_command
 from kbpg.health.finding import Severity
 from kbpg.health.incident_queries import Backend, Prepared
 from kbpg.health.snapshot import Snapshot
+from kbpg.services.psql_command import kbpg_psql_command
 from kbpg.services.templates import sql_literal
 
 LISTED = 5

@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import NO_SINGLE_PRIMARY, Check, Observation
-from kbpg.health.checks.remedies import kbpg_psql_command
 from kbpg.health.checks.replication import drop_slot_sql
 from kbpg.health.checks.sessions import (
     PREPARED_ADVICE,
@@ -20,6 +19,7 @@ from kbpg.health.finding import Severity
 from kbpg.health.incident_queries import OldTable, UsedSequence
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.cdc import member_slot_name
+from kbpg.services.psql_command import kbpg_psql_command
 
 CRITICAL_AGE, CRITICAL_FRACTION = 1_000_000_000, 0.95
 MULTIXACT_SUSPECT_AGE = 1000

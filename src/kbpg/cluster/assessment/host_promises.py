@@ -1,0 +1,116 @@
+"""The promises that the hosts' own probes verify: each service would start, and each node could follow the others."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+
+from kbpg.cluster.assessment.promises import Outcome, Promise, Verification
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Facts, NotKnown
+from kbpg.hosts.host import format_ssh_command
+from kbpg.services.host_probes import (
+    ProbeResult,
+    ProbeResults,
+    ProbesFact,
+    RunProbesFact,
+    StoredProbesFact,
+    probed_containers,
+)
+from kbpg.services.layout import ETCD, OWNER, PATRONI, host_paths
+
+NODE_PROBES = ("configuration", "permissions", "data", "parameters")
+CONNECTION_PROBES = ("replication", "rewind", "Patroni")
+
+
+@dataclass(frozen=True)
+class Service:
+    host: str
+    container: str
+
+    def stored_probes(self, context: Context) -> StoredProbesFact:
+        return StoredProbesFact.for_container(context, self.container)
+
+    def new_probes(self, context: Context, running_nodes: Collection[str]) -> RunProbesFact:
+        peers = [context.inventory.host(name) for name in self._peers(context) if name in running_nodes]
+        return RunProbesFact(self.container, tuple(str(peer.address) for peer in peers))
+
+    def _peers(self, context: Context) -> list[str]:
+        """Return the nodes that this service may have to follow."""
+        if self.container != PATRONI:
+            return []
+        return [name for name in context.topology.promotable if name != self.host]
+
+    def verifications(self, context: Context, facts: Facts, primary: str | None) -> Iterator[Verification]:
+        """A result that the host has left out is unknown."""
+        found, why_missing = self._read(facts)
+        start = self._start_result(found, why_missing)
+        remedy = _start_remedy(context, start.probe, self.host, primary)
+        yield Verification(
+            Promise.RESTART, self.host, self.container, _outcome(start), found.age, start.detail, remedy
+        )
+        for peer in self._peers(context):
+            for probe in CONNECTION_PROBES:
+                result = _find(found, probe, str(context.inventory.host(peer).address), why_missing)
+                subject = f"{probe} connection to {peer}"
+                yield Verification(
+                    Promise.FAILOVER,
+                    self.host,
+                    subject,
+                    _outcome(result),
+                    found.age,
+                    result.detail,
+                    peer=peer,
+                )
+
+    def _read(self, facts: Facts) -> tuple[ProbeResults, str]:
+        fact = ProbesFact(self.container)
+        try:
+            found = facts.get(fact, self.host) if facts.was_queried(fact, self.host) else ProbeResults(0, ())
+        except NotKnown as error:
+            return ProbeResults(0, ()), error.reason
+        return found, "not checked"
+
+    def _start_result(self, found: ProbeResults, why_missing: str) -> ProbeResult:
+        expected = NODE_PROBES if self.container == PATRONI else NODE_PROBES[:1]
+        results = [each for each in found.results if not each.peer]
+        results += [_find(found, probe, "", why_missing) for probe in expected]
+        return next((each for each in results if _outcome(each) is not Outcome.OK), results[0])
+
+
+def list_services(context: Context) -> list[Service]:
+    return [Service(host, name) for host in context.host_names for name in probed_containers(context, host)]
+
+
+def _find(found: ProbeResults, probe: str, peer: str, why_missing: str) -> ProbeResult:
+    matching = (each for each in found.results if (each.probe, each.peer) == (probe, peer))
+    return next(matching, ProbeResult(probe, Outcome.UNKNOWN, peer, why_missing))
+
+
+def _outcome(result: ProbeResult) -> Outcome:
+    return next((each for each in Outcome if each == result.outcome), Outcome.UNKNOWN)
+
+
+def _start_remedy(context: Context, probe: str, host: str, primary: str | None) -> str:
+    paths = host_paths(context)
+    if directory := {"permissions": paths.pgdata, "store permissions": paths.etcd_data_dir}.get(probe):
+        quoted = shlex.quote(directory)
+        return _on_host(context, host, f"chown -R -h {OWNER} {quoted} && chmod -R u+rwX {quoted}")
+    if probe == "store":
+        data = shlex.quote(f"{paths.etcd_data_dir}/data")
+        set_aside = _on_host(context, host, f"docker rm -f {ETCD}; mv -T {data} {data}.before-$(date +%s)")
+        return f"on one host at a time, run: {set_aside}; {{kbpg}} apply-all"
+    if probe not in ("data", "parameters"):
+        return f"{{kbpg}} apply-all --host {host}"
+    if not context.inventory.has_failover:
+        return "undo the change in the data directory while PostgreSQL is still running"
+    rebuild = f"{{kbpg}} reinit {host}"
+    if host == primary:
+        rebuild = f"{{kbpg}} switchover --skip-verification; {rebuild}"
+    return f"undo the change in the data directory, or run: {rebuild}"
+
+
+def _on_host(context: Context, name: str, command: str) -> str:
+    host = context.inventory.host(name)
+    return format_ssh_command(name, str(host.address), context.inventory.ssh_settings_for(host), command)

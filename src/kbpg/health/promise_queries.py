@@ -1,0 +1,82 @@
+"""Which probes `status` and `diagnose` run, after their first round of queries.
+
+A probe runs only where that round has found no fault. Elsewhere it would wait for a timeout, and delay the report.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping
+
+from kbpg.cluster.assessment import rules
+from kbpg.cluster.assessment.host_promises import Service, list_services
+from kbpg.cluster.assessment.promises import Outcome
+from kbpg.cluster.assessment.verdict import Assessment, ClusterVerdict
+from kbpg.cluster.assessment.write_promise import WriteObstaclesFact, direct_sessions, pooled_sessions
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Facts, FactsByHost, merge_facts
+from kbpg.health.batch import query_hosts
+from kbpg.hosts.host import Reader
+
+PROBES_TIMEOUT = 15.0
+MAX_OTHER_DATABASES = 8
+"""How many further databases a diagnosis logs in to through each proxy. They are chosen at random."""
+_UNRESPONSIVE_NODE = (
+    rules.HOST_UNREACHABLE,
+    rules.HOST_SLOW,
+    rules.PATRONI_UNRESPONSIVE,
+    rules.POSTGRES_UNRESPONSIVE,
+    rules.NODE_STALLED,
+    rules.NOT_STREAMING,
+)
+
+
+def catalog_queries(context: Context) -> FactsByHost:
+    return dict.fromkeys(context.db_names, (WriteObstaclesFact.for_cluster(context),))
+
+
+def stored_result_queries(context: Context) -> FactsByHost:
+    return merge_facts(*({each.host: [each.stored_probes(context)]} for each in list_services(context)))
+
+
+def status_probes(context: Context, facts: Facts, health: Assessment, *, log_in: bool) -> FactsByHost:
+    """Repeat only the probes without a recent success. A stored failure may date from a failover."""
+    if health.verdict is not ClusterVerdict.HEALTHY:
+        return {}
+    due = [
+        service
+        for service in list_services(context)
+        if any(each.outcome is not Outcome.OK for each in service.verifications(context, facts, None))
+    ]
+    proxies = _writable_proxies(context, health) if log_in else []
+    return merge_facts(_host_probes(context, health, due), dict.fromkeys(proxies, pooled_sessions(context)))
+
+
+def diagnosis_probes(context: Context, health: Assessment) -> FactsByHost:
+    if not health.state.is_serving:
+        return {}
+    logins = {}
+    for proxy in _writable_proxies(context, health):
+        direct = direct_sessions(context, proxy)
+        others = random.sample(direct[1:], min(MAX_OTHER_DATABASES, len(direct[1:])))
+        logins[proxy] = [*pooled_sessions(context), *direct[:1], *others]
+    return merge_facts(_host_probes(context, health, list_services(context)), logins)
+
+
+def run_probes(hosts: Mapping[str, Reader], facts: Facts, probes: FactsByHost) -> Facts:
+    return facts.merged_with(query_hosts(hosts, probes, deadline=PROBES_TIMEOUT)) if probes else facts
+
+
+def _host_probes(context: Context, health: Assessment, services: list[Service]) -> FactsByHost:
+    unresponsive = {problem.host for problem in health.of_kind(*_UNRESPONSIVE_NODE)}
+    working = [name for name in context.host_names if name not in unresponsive]
+    return merge_facts(
+        *({each.host: [each.new_probes(context, working)]} for each in services if each.host in working)
+    )
+
+
+def _writable_proxies(context: Context, health: Assessment) -> list[str]:
+    faulty = {problem.host for problem in health.listed_problems}
+    if health.state.source_nodes or health.state.leader in faulty:
+        return []
+    return [name for name in context.proxy_names if name not in faulty]

@@ -1,0 +1,135 @@
+"""The probes that run in a service's container (templates/host/verify-service.sh), and their stored results."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Fact, NotKnown, ShellFact
+from kbpg.hosts.host import Output
+from kbpg.local import load_host_script
+from kbpg.services.consensus import consensus_store
+from kbpg.services.layout import HAPROXY, PATRONI, PGBOUNCER, host_paths
+from kbpg.text import escape_unprintable
+
+PROBE_TIMEOUT = 30
+NODE_MAX_AGE = 900
+"""Seconds; three of the node's own intervals (node/verify_periodically.py)."""
+FILES_MAX_AGE = 86400
+"""Seconds, for results that depend only on files. A change of those ends them at once."""
+MAX_DETAIL_LENGTH = 400
+_VERIFY_SERVICE = load_host_script("verify-service.sh")
+
+
+@dataclass(frozen=True)
+class ProbeResult:
+    """`peer` is an address, or ""."""
+
+    probe: str
+    outcome: str
+    peer: str = ""
+    detail: str = ""
+
+
+@dataclass(frozen=True)
+class ProbeResults:
+    age: float
+    results: tuple[ProbeResult, ...]
+
+
+@dataclass(frozen=True)
+class ProbesFact(Fact[ProbeResults]):
+    """The results of either subclass. They share a key, so new results replace the stored ones."""
+
+    container: str
+
+    @property
+    def key(self) -> str:
+        return f"probes:{self.container}"
+
+    @property
+    def stored_file(self) -> str:
+        return f"/run/kbpg-verified-{self.container}"
+
+
+@dataclass(frozen=True)
+class RunProbesFact(ProbesFact, ShellFact[ProbeResults]):
+    """Runs the probes now, and stores their output. `peers` are the addresses that a node connects to."""
+
+    peers: tuple[str, ...] = ()
+    asks_docker = True
+    live = True
+
+    @property
+    def script(self) -> str:
+        inside = ["timeout", str(PROBE_TIMEOUT), "sh", "-c", _VERIFY_SERVICE, "verify", self.container]
+        run = shlex.join(["docker", "exec", self.container, *inside, *self.peers])
+        return (
+            f"began=$(date +%s.%N); results=$({run}) || exit; umask 077; "
+            f"printf '%s\\n' \"$results\" | tee {self.stored_file}; touch -d @$began {self.stored_file}; true"
+        )
+
+    def parse(self, output: Output) -> ProbeResults:
+        if not output.ok:
+            raise NotKnown(f"the probe did not finish in the container {self.container}")
+        return ProbeResults(0.0, _parse_results(output.stdout.splitlines()))
+
+
+@dataclass(frozen=True)
+class StoredProbesFact(ProbesFact, ShellFact[ProbeResults]):
+    """The newest stored results, unless they have expired or a file under `inputs` has changed since.
+
+    `periodic_file` is where the service itself stores them.
+    """
+
+    inputs: tuple[str, ...]
+    max_age: int = FILES_MAX_AGE
+    periodic_file: str | None = None
+
+    @classmethod
+    def for_container(cls, context: Context, container: str) -> StoredProbesFact:
+        paths = host_paths(context)
+        if container == PATRONI:
+            inputs = (paths.patroni_dir, f"{paths.pgdata}/postgresql.auto.conf")
+            return cls(container, inputs, NODE_MAX_AGE, f"{paths.data_mount}/.verified")
+        proxies = {HAPROXY: (paths.haproxy_dir,), PGBOUNCER: (paths.pgbouncer_dir,)}
+        return cls(container, proxies.get(container, (paths.etcd_dir, paths.etcd_data_dir)))
+
+    @property
+    def script(self) -> str:
+        files = shlex.join(filter(None, (self.stored_file, self.periodic_file)))
+        not_a_log = "! -name db ! -name '*.wal'"
+        return (
+            f"newest=$(find {files} -type f -printf '%Ts %p\\n' 2>/dev/null | sort -n | tail -n 1); "
+            "file=${newest#* }; "
+            f'changed=$(find {shlex.join(self.inputs)} {not_a_log} -cnewer "$file" -print -quit) && '
+            '[ -z "$changed" ] && echo $(($(date +%s) - ${newest%% *})) && head -c 65536 "$file"'
+        )
+
+    def parse(self, output: Output) -> ProbeResults:
+        if not output.ok:
+            raise NotKnown("not verified since its files changed")
+        age, *lines = output.stdout.splitlines()
+        if not 0 <= int(age) <= self.max_age:
+            raise NotKnown("not verified recently")
+        return ProbeResults(int(age), _parse_results(lines))
+
+
+def _parse_results(lines: Sequence[str]) -> tuple[ProbeResult, ...]:
+    rows = [[escape_unprintable(field[:MAX_DETAIL_LENGTH]) for field in line.split("\t")] for line in lines]
+    return tuple(ProbeResult(*row) for row in rows if len(row) == 4)
+
+
+def probed_containers(context: Context, host: str) -> list[str]:
+    """Return the containers without which the host serves no client."""
+    store = consensus_store(context)
+    containers = []
+    if host in context.db_names:
+        containers.append(PATRONI)
+    if host in store.member_hosts:
+        containers += store.own_containers
+    if host in context.proxy_names:
+        containers += [HAPROXY, PGBOUNCER]
+    return containers

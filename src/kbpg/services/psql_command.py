@@ -1,0 +1,28 @@
+"""The `kbpg psql` commands that remedies print."""
+
+from __future__ import annotations
+
+import re
+import shlex
+
+
+def kbpg_psql_command(*statements: str, database: str = "", host: str = "") -> str:
+    """Return a command that runs the statements on `host` or the primary; with `database`, until one fails."""
+    from psycopg.conninfo import make_conninfo
+
+    words = [
+        "{kbpg} psql",
+        *([f"--host {host}"] if host else []),
+        *(f"-c {quote_for_shell(s)}" for s in statements),
+    ]
+    if database:  # psql would read a name with "=" or "://" as a connection string
+        target = (
+            database if re.fullmatch(r"\w+", database) else quote_for_shell(make_conninfo(dbname=database))
+        )
+        words.append(f"-- -v ON_ERROR_STOP=1 -d {target}")
+    return " ".join(words)
+
+
+def quote_for_shell(text: str) -> str:
+    """Quote text as one shell word, using double quotes unless it contains characters that are special in them."""
+    return shlex.quote(text) if re.search(r'[$`"\\!\n]', text) else f'"{text}"'

@@ -1,0 +1,77 @@
+#!/bin/sh
+# Checks whether a service would start again from the files that are on disk now: verify-service.sh SERVICE [PEER...]
+# Runs in the service's container. services/host_probes.py parses the output.
+service=$1
+shift
+
+# The arguments are the probe, its outcome, and why
+finish() {
+    printf '%s\t%s\t\t%s\n' "$1" "$2" "$(printf %s "$3" | tail -n 3 | tr '\t\n' '  ')"
+    exit 0
+}
+
+require() {
+    output=$("$@" 2>&1) || finish configuration failed "${output:-$* failed}"
+}
+
+# The files that the container's command names. `sh -n` accepts an empty script.
+check_command_files() {
+    grep -aoE "/etc/$service/[A-Za-z0-9_./-]+" /proc/1/cmdline | sort -u | while read -r file; do
+        [ -r "$file" ] && [ -s "$file" ] || { echo "$file is missing, empty or unreadable"; exit 1; }
+        case $file in
+            *.sh) bash -n "$file" ;;
+            *.crt) openssl x509 -noout -in "$file" ;;
+            *.key) openssl pkey -noout -in "$file" ;;
+        esac > /dev/null 2>&1 || { echo "$file is damaged"; exit 1; }
+    done
+}
+
+check_patroni() {
+    outdated="an earlier kbpg has set up this node: run kbpg apply-all"
+    grep -qaF node.zip /proc/1/cmdline || finish configuration unknown "$outdated"
+    # An empty file is a valid Python program
+    require test -s /etc/patroni/node.zip
+    { errors=$(python3 /etc/patroni/node.zip verify /etc/patroni "$@" 2>&1 >&3); } 3>&1 && exit 0
+    case $errors in
+        "The command line of node.zip"*) finish configuration unknown "$outdated" ;;
+        *) finish configuration failed "cannot run node.zip: $(printf %s "$errors" | tail -n 1)" ;;
+    esac
+}
+
+# PgBouncer has no check mode, but exits once it has loaded everything and finds no address to listen on
+check_pgbouncer() {
+    require test -r /etc/pgbouncer/pgbouncer.ini
+    require test -r /etc/pgbouncer/userlist.txt -a -s /etc/pgbouncer/userlist.txt
+    copy=/run/pgbouncer/verify-$$.ini
+    sed -E 's/^(listen_addr|unix_socket_dir) *=.*/\1 =/' /etc/pgbouncer/pgbouncer.ini > "$copy" || exit
+    output=$(timeout 10 pgbouncer "$copy" 2>&1)
+    rm -f "$copy"
+    errors=$(printf '%s\n' "$output" | grep -oE '(ERROR|FATAL) .*' | grep -v 'nowhere to listen on')
+    [ -z "$errors" ] || finish configuration failed "$errors"
+    case $output in
+        *"nowhere to listen on"*) ;;
+        *) finish configuration failed "pgbouncer.ini is incomplete" ;;
+    esac
+}
+
+check_etcd() {
+    require test -s /etc/etcd/start.sh
+    require sh -n /etc/etcd/start.sh
+    data=/var/lib/etcd
+    denied=$(find $data/peers $data/root-password $data/data ! \( -readable -writable \) -print -quit 2> /dev/null)
+    [ -x $data ] && [ -z "$denied" ] || finish "store permissions" failed "etcd cannot read and write ${denied:-$data}"
+    require test -s $data/root-password
+    for file in "$data"/data/member/snap/db "$data"/data/member/wal/*.wal; do
+        # Both are allocated ahead, in pages
+        [ -n "$(find "$file" -size +15k 2> /dev/null)" ] || finish store failed "$file is missing or truncated"
+    done
+}
+
+[ "$service" = patroni ] || require check_command_files
+case $service in
+    patroni) check_patroni "$@" ;;
+    haproxy) require haproxy -c -f /etc/haproxy/haproxy.cfg ;;
+    pgbouncer) check_pgbouncer ;;
+    etcd) check_etcd ;;
+esac
+finish configuration ok ""
