@@ -52,6 +52,7 @@ nav:
       - firewall.md
   - Concepts:
       - concepts.md
+      - health.md
       - security.md
       - containers.md
       - patroni.md

@@ -14,6 +14,7 @@ from tests.fakes.certificates import placeholders
 from tests.fakes.fake_docker import listed
 from tests.fakes.probe_results import passed_probes
 
+from kbpg.backup.agent.messages import BACKUPS, LAST_SEGMENT, Verdict
 from kbpg.backup.health.queries import RepositorySpaceFact
 from kbpg.backup.resources.repository import StanzasFact
 from kbpg.backup.resources.repository_order import Uploads, UploadsFact
@@ -217,9 +218,12 @@ class Scenario:
         """A diagnosis runs these after its first round."""
         for service in list_services(self.context):
             fact = service.new_probes(self.context, self.context.db_names)
+            self.named[service.host][fact.key] = fact
             self.answers[service.host][fact.key] = passed_probes(fact)
         for proxy in self.context.proxy_names:
-            self.answers[proxy] |= {each.key: True for each in pooled_sessions(self.context)}
+            for session in pooled_sessions(self.context):
+                self.named[proxy][session.key] = session
+                self.answers[proxy][session.key] = True
 
     def answer_adoption_queries(self) -> None:
         """A diagnosis adds these if a cluster record is missing."""
@@ -635,7 +639,9 @@ class Scenario:
         place = self.context.inventory.host(name)
         version = repository_config_digest(self.context, place) if wanted and place.role == "db" else ""
         seen = (Stanza(stanza, (made,)),)
-        return BackupState(datetime.now(UTC), leads, "", stanza, seen, version)
+        now = datetime.now(UTC)
+        verdicts = tuple(Verdict(each, 1, now.timestamp()) for each in (BACKUPS, LAST_SEGMENT))
+        return BackupState(now, leads, "", stanza, seen, version, verdicts=verdicts, now=now.timestamp())
 
 
 @functools.lru_cache(maxsize=8)

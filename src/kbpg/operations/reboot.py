@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from kbpg.cluster.disruption import require_proxy_returns
 from kbpg.cluster.pooler_route import await_local_routes
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.shutdown import WAIT_FACTOR, try_checkpoint
@@ -69,6 +70,8 @@ def reboot(
     with locks.yielding():
         package_setup.require_finished_setup(runtime)
         _await_proxies(runtime)
+    if name in context.proxy_names:
+        require_proxy_returns(runtime, name)
     rollout = OneNodeAtATime(context)
     if name in context.db_names:
         rollout.before_change(runtime, Impact.RESTART)

@@ -9,6 +9,8 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.health_scenario import INVENTORY, Scenario, context
 
+from kbpg.backup.agent.messages import BACKUPS, LAST_SEGMENT, Verdict
+from kbpg.backup.services.backup_state import BackupStateFact
 from kbpg.cluster.assessment.promises import Outcome, Promise
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import ClusterVerdict, assess
@@ -60,12 +62,22 @@ def make_read_only(scenario):
     scenario.say("db-1", WriteObstaclesFact.for_cluster(scenario.context), {"keybuzz": "database"})
 
 
+def damage_repository(scenario, subject):
+    fact = BackupStateFact("/opt/keybuzz")
+    state = scenario.get("db-1", fact)
+    scenario.change(
+        "db-1", fact, verdicts=(*state.verdicts, Verdict(subject, 1, state.now, "a file is missing"))
+    )
+
+
 @pytest.mark.parametrize(
     ("damage", "promise", "finding"),
     [
         (make_read_only, Promise.WRITES, "writes-fail"),
         (lambda s: fail_probe(s, "db-2", "rewind", "192.0.2.3"), Promise.FAILOVER, "failover-would-fail"),
         (lambda s: fail_probe(s, "db-2", "data"), Promise.RESTART, "restart-would-fail"),
+        (lambda s: damage_repository(s, BACKUPS), Promise.RESTORE, "restore-would-fail"),
+        (lambda s: damage_repository(s, LAST_SEGMENT), Promise.RECORDING, "recording-fails"),
     ],
 )
 def test_a_failed_probe_degrades_the_cluster(scenario, damage, promise, finding):

@@ -8,6 +8,7 @@ from typing import Any
 
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.verdict import ClusterVerdict
+from kbpg.cluster.assessment.verifications import summarize_promises
 from kbpg.health.acceptance.check import (
     NO_REPLICA,
     AcceptanceCheck,
@@ -163,7 +164,11 @@ def check_health(subject: AcceptanceSubject) -> CheckVerdict:
     health = subject.snapshot.health
     headline = f"{health.verdict}: {health.summary}"
     if health.verdict is ClusterVerdict.HEALTHY:
-        return verdict_from_problems([], health.summary, [headline])
+        promises = [
+            f"{name}: {each.outcome} {each.detail}".strip()
+            for name, each in summarize_promises(health).items()
+        ]
+        return verdict_from_problems([], health.summary, [headline, *promises])
     return failed_verdict(headline, *map(str, health.listed_problems))
 
 
