@@ -26,9 +26,9 @@ from kbpg.backup.services.wal_stream import DataLossWindow, SafeFact
 from kbpg.capabilities import CAPABILITIES
 from kbpg.cdc.services.slots import NodeSlots, SlotsFact
 from kbpg.cluster.assessment.host_promises import list_services
+from kbpg.cluster.assessment.log_promise import LogTail, LogTailFact
 from kbpg.cluster.assessment.queries import PostgresStatus, ReplicationConnection
 from kbpg.cluster.assessment.write_promise import WriteObstaclesFact, pooled_sessions
-from kbpg.cluster.log_promise import LogTail, LogTailFact
 from kbpg.credentials import scram
 from kbpg.credentials.certificate_store import StoredCertificates
 from kbpg.credentials.file import ParsedCredentialsFile

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.host_promises import Service, list_services
+from kbpg.cluster.assessment.log_promise import LogTailFact
 from kbpg.cluster.assessment.promises import Outcome
 from kbpg.cluster.assessment.verdict import Assessment, ClusterVerdict
 from kbpg.cluster.assessment.write_promise import WriteObstaclesFact, direct_sessions, pooled_sessions
@@ -36,7 +37,8 @@ def catalog_queries(context: Context) -> FactsByHost:
 
 
 def stored_result_queries(context: Context) -> FactsByHost:
-    return merge_facts(*({each.host: [each.stored_probes(context)]} for each in list_services(context)))
+    probes = ({each.host: [each.stored_probes(context)]} for each in list_services(context))
+    return merge_facts(*probes, {name: [LogTailFact()] for name in context.db_names})
 
 
 def status_probes(context: Context, facts: Facts, health: Assessment, *, log_in: bool) -> FactsByHost:

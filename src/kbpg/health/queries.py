@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
+from kbpg.cluster.assessment.log_promise import LogTailFact
 from kbpg.cluster.assessment.queries import PostgresFact
 from kbpg.cluster.catalog import DATABASES_QUERY
 from kbpg.cluster.unlogged import UNLOGGED_QUERY
@@ -436,6 +437,7 @@ def build_diagnosis_queries(context: Context, items: StepResources) -> FactsByHo
         found[name].append(BranchFact(context.superuser_login()))
         found[name] += [
             SwappedFact(),
+            LogTailFact(),
             LoggedPagesFact.for_cluster(context),
             connectable_databases_fact(context),
             ask.temp_files,

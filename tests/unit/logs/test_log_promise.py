@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import pytest
 from tests.fakes.small_cluster import context, knowing
 
-from kbpg.cluster.log_promise import LogTailFact, verify_logs
+from kbpg.cluster.assessment.log_promise import LogTailFact, verify_logs
 from kbpg.engine.gather import _result_or_not_known
 from kbpg.hosts.host import Output
 from kbpg.node.log_marker import STAMP
