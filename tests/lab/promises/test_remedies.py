@@ -46,7 +46,7 @@ def test_a_read_only_database(cluster):
 def test_a_changed_replication_password(cluster):
     primary = cluster.leader()
     replica = cluster.replicas()[0]
-    cluster.sql("alter role replicator password 'changed with SQL'")
+    psql(cluster, primary, "set pg_stat_statements.track_utility = off; alter role replicator password 'x'")
     for command in (["switchover"], ["restart", "--host", replica], ["reboot", "--host", replica]):
         assert "cannot open a replication connection" in cluster.fails(*command)
     assert cluster.leader() == primary
