@@ -45,6 +45,7 @@ def test_a_restore_passes_over_damaged_backups(cluster):
         cluster, f"rm -r backup/*/{deleted}; dd if=/dev/zero of={bundle} seek=9 count=9 conv=notrunc"
     )
     assert not cluster.backups()[deleted]["usable"]
+    assert cluster.findings()["restore-would-fail"]["remedy"].endswith("backup --full")
     restored = cluster.restore_table(table, "latest")
     assert (restored["values"], restored["recovered"]["backup"]) == ([1], intact)
     repair(cluster, found)
