@@ -11,7 +11,7 @@ from functools import cache
 from pathlib import Path
 
 from kbpg import wal
-from kbpg.durable import replace_durably
+from kbpg.durable import fsync
 
 SPARE_BYTES = 32 << 20
 """For what the source writes until pg_rewind lists its files."""
@@ -59,20 +59,28 @@ def free_bytes_after_rewind(data_directory: Path, source_files: FileSizes) -> in
     return min(free[device] - growth[device] for device in growth) - SPARE_BYTES
 
 
+def find_divergence(rewind_output: str) -> int | None:
+    found = re.search(r"servers diverged at WAL location (\S+)", rewind_output)
+    return wal.parse_lsn(found[1]) if found else None
+
+
 class SavedWal:
     """The node's WAL from before a rewind.
 
     Replay begins at the last common checkpoint, whose WAL a busy source has long recycled. pg_rewind then removes it
-    here too. Since PostgreSQL 16.6 it keeps the checkpoint record, but not the WAL from its redo point on.
+    here too. Since PostgreSQL 16.6 it keeps the checkpoint record, but not the WAL from its redo point on. It also
+    removes the segments that were left out of the source's file list.
     """
 
     def __init__(self, data_directory: Path) -> None:
         self._label = data_directory / "backup_label"
         self._pg_wal = data_directory / "pg_wal"
         self._saved = data_directory.with_name(".rewind-wal")
+        self._kept: set[str] = set()
 
     def save(self, source_files: FileSizes, free_bytes: int) -> None:
         """A hard link is enough, unless pg_rewind overwrites the file: the source may recycle it at that moment."""
+        self.remove()
         try:
             self._saved.mkdir()
         except PermissionError:  # pg_rewind itself writes only inside the data directory
@@ -91,23 +99,36 @@ class SavedWal:
         command = ["xargs", "--no-run-if-empty", "cp", option, f"--target-directory={self._saved}"]
         subprocess.run(command, input="\n".join(names), text=True, cwd=self._pg_wal, check=False)
 
+    def keep(self, names: set[str]) -> set[str]:
+        """Return those of the segments that are saved. `put_back` will restore them."""
+        self._kept = {name for name in names if (self._saved / name).exists()}
+        return self._kept
+
     def put_back(self, rewind_output: str) -> None:
-        """Restore the missing segments from where replay begins up to where the servers diverged."""
+        names = self._kept | self._needed_for_replay(rewind_output)
+        missing = {name for name in names if not (self._pg_wal / name).exists()}
+        for name in missing - self._kept:
+            (self._pg_wal / "archive_status" / f"{name}.done").touch()  # Patroni has archived it before
+        for name in missing:
+            fsync(self._saved / name)
+        for name in missing:
+            (self._saved / name).replace(self._pg_wal / name)
+        if missing:
+            fsync(self._pg_wal)
+
+    def _needed_for_replay(self, rewind_output: str) -> set[str]:
+        """Return the saved segments from where replay begins up to where the servers diverged."""
         label = self._label.read_text() if self._label.exists() else ""
         start = re.match(r"START WAL LOCATION: (\S+)", label)
-        end = re.search(r"servers diverged at WAL location (\S+)", rewind_output)
+        end = find_divergence(rewind_output)
         sizes = {each.name: _size(each) for each in self._saved.glob("*")}
         segment_size = max(sizes.values(), default=0)
         if not (start and end and segment_size):
-            return
-        needed = range(wal.parse_lsn(start[1]) // segment_size, wal.parse_lsn(end[1]) // segment_size)
-        for name, size in sizes.items():
-            is_missing = (
-                wal.segment_number(name, segment_size) in needed and not (self._pg_wal / name).exists()
-            )
-            if is_missing and size == segment_size:
-                (self._pg_wal / "archive_status" / f"{name}.done").touch()  # Patroni has archived it before
-                replace_durably(self._saved / name, self._pg_wal / name)
+            return set()
+        needed = range(wal.parse_lsn(start[1]) // segment_size, end // segment_size)
+        complete = (name for name, size in sizes.items() if size == segment_size)
+        return {name for name in complete if wal.segment_number(name, segment_size) in needed}
 
     def remove(self) -> None:
+        self._kept = set()
         shutil.rmtree(self._saved, ignore_errors=True)

@@ -65,8 +65,7 @@ space_shortage = SpaceShortage()
 def pg_rewind(rewinder: Rewind, _: Callable[[Document], bool], conn_kwargs: Document) -> bool:
     server = rewinder._postgresql
     data_directory = Path(server.data_dir)
-    saved_wal = SavedWal(data_directory)
-    saved_wal.remove()
+    SavedWal(data_directory).remove()
     source_files = _list_files(conn_kwargs)
     if not source_files:
         return False
@@ -74,20 +73,15 @@ def pg_rewind(rewinder: Rewind, _: Callable[[Document], bool], conn_kwargs: Docu
     if free_bytes < 0:
         space_shortage.record(-free_bytes)
         return False
-    try:
-        saved_wal.save(source_files, free_bytes)
-        succeeded = _run_pg_rewind(server, conn_kwargs)
-    finally:
-        saved_wal.remove()
+    succeeded = _prepare_pg_rewind(server, conn_kwargs, free_bytes).run(source_files)
     if succeeded:
         _write_wal_record(conn_kwargs)
     return succeeded
 
 
 def _list_files(source: Document) -> FileSizes | None:
-    limits = {"connect_timeout": 10, "options": "-c statement_timeout=0", **rewind.KEEPALIVES}
     try:
-        with get_connection_cursor(**source | limits) as cursor:
+        with get_connection_cursor(**source | rewind.CONNECTION_LIMITS) as cursor:
             cursor.execute(SOURCE_FILES_QUERY)
             return {os.fsdecode(path): size for path, size in cursor.fetchall()}
     except Exception as error:  # noqa: BLE001 (Patroni finds out whether the source is down)
@@ -95,12 +89,16 @@ def _list_files(source: Document) -> FileSizes | None:
         return None
 
 
-def _run_pg_rewind(server: Postgresql, source: Document) -> bool:
-    data_directory = Path(server.data_dir)
-    restore_command = f"sh {RESTORE_SCRIPT} %f %p {server.scope}" if RESTORE_SCRIPT.exists() else None
-    command = [server.pgcommand("pg_rewind"), *rewind.build_options(data_directory, source, restore_command)]
-    environment = server.config.write_pgpass(source) | {"LC_ALL": "C", "PGOPTIONS": "-c statement_timeout=0"}
-    return rewind.run(data_directory, command, partial(server.cancellable.call, env=environment))
+def _prepare_pg_rewind(server: Postgresql, source: Document, free_bytes: int) -> rewind.PgRewind:
+    environment = server.config.write_pgpass(source) | rewind.ENVIRONMENT
+    return rewind.PgRewind(
+        data_directory=Path(server.data_dir),
+        source=source,
+        restore_command=f"sh {RESTORE_SCRIPT} %f %p {server.scope}" if RESTORE_SCRIPT.exists() else None,
+        free_bytes=free_bytes,
+        find_program=server.pgcommand,
+        call=partial(server.cancellable.call, env=environment),
+    )
 
 
 def _write_wal_record(source: Document) -> None:
