@@ -4,6 +4,7 @@
 # until HAProxy routes to the new primary: clients resumed earlier would reach the old one while it shuts down. A
 # stopped container counts as resumed. `LeftoverPause` searches the state file for "the guard " and "the guard let ".
 # Each "+" adds PAUSE_EXTENSION (cluster/pooler_pause.py) to the time limit.
+# Between "f" and "u" the pools are frozen (cluster/pool_freeze.py), which a reload undoes.
 trap '' HUP PIPE
 umask 077
 note=$1 bound=$2 silence=$3 pooler=$4 proxy=$5 leaving=$6 persistence=$8 patience=$9
@@ -18,7 +19,7 @@ leads() {
       END { exit !up }'
 }
 resume() {
-  asked exec "$pooler" sh -c 'kill -USR2 1' >/dev/null ||
+  asked exec "$pooler" sh -c "${frozen:+kill -HUP 1 && }kill -USR2 1" >/dev/null ||
     [ "$(asked inspect "$pooler" --format '{{.State.Running}}')" = false ]
 }
 let_go() {
@@ -32,12 +33,14 @@ let_go() {
 }
 : >"$note" && tell "$7: pausing the clients of $pooler" || exit 1
 echo kbpg-guard:armed
-under_way='' extended='' asked_to='' why="kbpg was killed or lost its connection"
+frozen='' under_way='' extended='' asked_to='' why="kbpg was killed or lost its connection"
 while :; do
   in_time || { why="the pause reached its limit of $bound s"; break; }
   word=$(timeout "$silence" dd bs=1 count=1 2>/dev/null)
   case $word in
     .) ;;
+    f) frozen=yes ;;
+    u) frozen='' ;;
     h) under_way=yes; tell "the switchover was requested" ;;
     +) extended=yes bound=$((bound + 10)); tell "the pause was extended to $bound s for a checkpoint" ;;
     r) asked_to=yes why="RESUME failed on the PgBouncer console"; break ;;

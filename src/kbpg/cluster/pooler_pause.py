@@ -15,6 +15,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, TypeVar
 
 from kbpg.cluster.login_burst import await_end_of_login_burst
+from kbpg.cluster.pool_freeze import PoolFreeze
 from kbpg.cluster.process_pause import RESUME_TIMEOUT, ProcessPause
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
@@ -145,6 +146,13 @@ class PauseGuard:
         """Tell the guard that the switchover is being requested. Return whether it is still running."""
         return self._holding.send(b"h")
 
+    def announce_freeze(self) -> bool:
+        """Have the guard also reload PgBouncer if it has to resume it. Return whether it is still running."""
+        return self._holding.send(b"f")
+
+    def announce_end_of_freeze(self) -> None:
+        self._holding.send(b"u")
+
     def extend(self) -> None:
         self._holding.send(b"+")
 
@@ -272,23 +280,32 @@ class PgBouncerControl:
         try:
             for_pause = self._stack.enter_context(pgbouncer.open_console(self._host, login, seconds))
             for_resume = self._stack.enter_context(pgbouncer.open_console(self._host, login, seconds))
+            self._processes = list(map(ProcessPause, for_pause.processes, for_resume.processes))
         except (OSError, psycopg.Error) as error:
             why = f"could not connect to the PgBouncer console: {sql.short_error_message(error)}"
             raise HostError(self.name, why) from error
-        self._processes = list(map(ProcessPause, for_pause.processes, for_resume.processes))
         with self._lock:
             if not self.over:  # after Ctrl-C, nobody would stop the guard
                 self._guard = start_pause_guard(self._context, self._host, doing, leaving)
 
     def pause(self) -> None:
         """Send PAUSE between server logins, without waiting for its result; `wait_until_paused` does that."""
+        freezes = [process.freeze for process in self._processes if process.freeze.is_needed]
+        with self._lock:
+            if freezes and not self.over and self._guard and self._guard.announce_freeze():
+                parallel_map(PoolFreeze.begin, freezes)
         parallel_map(self._pause_process, self._processes)
+        if freezes and self._guard and not any(freeze.is_active for freeze in freezes):
+            self._guard.announce_end_of_freeze()
 
     def _pause_process(self, process: ProcessPause) -> None:
+        self.send_heartbeat()  # a reconnect has no thread for it
         process.await_no_server_login()
+        self.send_heartbeat()
         with self._lock:
             if not self.over:  # after Ctrl-C, another thread may have stopped the guard
                 process.send_pause()
+        process.end_freeze_once_paused()
 
     def wait_until_paused(self, ends: float) -> bool:
         """Return whether all transactions finished by `ends` (monotonic). Raises `HostError` if PAUSE failed."""

@@ -6,6 +6,7 @@ import time
 from concurrent.futures import Future
 from contextlib import suppress
 
+from kbpg.cluster.pool_freeze import PoolFreeze
 from kbpg.errors import KbpgError
 from kbpg.hosts import sql
 from kbpg.local import run_in_background
@@ -44,12 +45,26 @@ class ProcessPause:
         self._for_pause = for_pause
         self._for_resume = for_resume
         self._reply: Future[None] | None = None
+        self.freeze = PoolFreeze(for_resume)
 
     def await_no_server_login(self) -> None:
         await_no_server_login(self._for_pause)
 
     def send_pause(self) -> None:
         self._reply = run_in_background(self._for_pause.execute, "PAUSE")
+
+    def end_freeze_once_paused(self) -> None:
+        """PAUSE is in effect long before its reply, if a transaction is open."""
+        import psycopg
+
+        if self._reply is None or not self.freeze.is_active:
+            return
+        console = self._for_resume
+        with suppress(OSError, psycopg.Error), sql.disconnect_after(console.connection, RESUME_TIMEOUT):
+            for _ in Poll(LOGIN_TIMEOUT, CONSOLE_POLL_INTERVAL):
+                if self._reply.done() or console.is_paused():
+                    break
+        self.freeze.end()
 
     def wait_until_paused(self, ends: float) -> bool:
         """Return whether all transactions finished by `ends` (monotonic). Raises `psycopg.Error` if PAUSE failed."""
@@ -62,6 +77,10 @@ class ProcessPause:
 
     def resume(self) -> bool:
         """End the pause, and return whether that succeeded. A pause that someone else started is left in place."""
+        self.freeze.end()
+        return self._send_resume() and not self.freeze.is_active
+
+    def _send_resume(self) -> bool:
         import psycopg
 
         if self._reply is None:

@@ -390,3 +390,15 @@ def test_state_file_path_and_parsing() -> None:
 def test_whether_a_leftover_pause_may_still_be_active(lines: tuple[str, ...], lasts: bool) -> None:
     now = 1795449602.0  # 2026-11-23 16:00:02 UTC
     assert LeftoverPause(lines).may_still_be_active(now) is lasts
+
+
+@pytest.mark.external
+@pytest.mark.parametrize(
+    ("said", "signals"), [(b"f", "kill -HUP 1 && kill -USR2 1"), (b"fu", "kill -USR2 1")]
+)
+def test_pgbouncer_is_reloaded_only_if_its_pools_are_frozen(shell: Shell, said: bytes, signals: str) -> None:
+    shell.start()
+    shell.say(said)
+    shell.hang_up()
+    assert shell.end() == 0
+    assert shell.log.read_text() == f"exec pgbouncer sh -c {signals}\n"

@@ -2,7 +2,7 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 
 import psycopg
 import pytest
@@ -11,7 +11,7 @@ from tests.fakes.small_cluster import context
 from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.cluster import pooler_pause, pooler_reconnect, process_pause
-from kbpg.errors import HostError
+from kbpg.errors import HostError, LockLost
 from kbpg.hosts import sql
 from kbpg.services import pgbouncer
 
@@ -22,6 +22,7 @@ class BusyPgBouncer:
     def __init__(self):
         self.commands, self.rejected = [], set()
         self.paused = False
+        self.settings = []
         self.polls_until_logged_in, self.closed_logins = 3, 0
         self.disconnected = threading.Event()
 
@@ -31,7 +32,7 @@ class BusyPgBouncer:
 
     def show(self, _, what):
         if what == "CONFIG":
-            return []
+            return self.settings
         if what == "STATE":
             return [{"key": "paused", "value": "yes" if self.paused else "no"}]
         if what == "SERVERS":
@@ -132,3 +133,34 @@ def test_one_pgbouncer_does_not_wait_for_another(pooler):
     with pooler_reconnect._host_lock("px-2"), ThreadPoolExecutor(1) as pool:
         pool.submit(reconnect).result(HANG_TIMEOUT)
     assert "RECONNECT" in pooler.commands
+
+
+FREEZE = "SET default_pool_size = '1'"
+RESTORE = "SET default_pool_size = '50'"
+
+
+@pytest.fixture
+def host(pooler):
+    pooler.settings = [{"key": "default_pool_size", "value": "50"}]
+    return FakeHost("px-1")
+
+
+def test_pools_cannot_grow_until_pause_is_in_effect(pooler, host):
+    pooler_reconnect.reconnect_servers(context(""), host)
+    assert pooler.commands == [FREEZE, "PAUSE", RESTORE, "RECONNECT", "RESUME"]
+    assert host.watches[0].sent.replace(b".", b"") == b"fud"
+
+
+def test_the_guard_restores_the_pool_size_if_the_console_cannot(pooler, host):
+    pooler.rejected = {RESTORE}
+    with suppress(HostError):
+        pooler_reconnect.reconnect_servers(context(""), host)
+    assert not pooler.paused
+    assert host.watches[0].sent.replace(b".", b"") == b"fr"
+
+
+def test_the_pool_size_is_restored_after_the_lock_was_lost(pooler, host, monkeypatch):
+    monkeypatch.setattr(host, "has_lost_lock", lambda: FREEZE in pooler.commands)
+    with pytest.raises(LockLost):
+        pooler_reconnect.reconnect_servers(context(""), host)
+    assert pooler.commands == [FREEZE, RESTORE, "RESUME"]
