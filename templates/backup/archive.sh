@@ -75,6 +75,7 @@ must_discard_untried() {
 }
 
 discard() {
+    ! stored_everywhere || exit 0
     echo "WARNING: the disk is almost full: discarding WAL segment $name, which may not be archived" >&2
     mkdir -p "$root/discarded" && touch "$root/discarded/$name" && sync "$root/discarded" "$root" "${root%/*}"
     exit 0

@@ -96,7 +96,7 @@ def test_without_a_copy_of_an_info_file_a_new_path_resumes_archiving(cluster):
     cluster.await_finding("archive-failing")
     assert "set another `path`" in cluster.fails("backup", "repair")
 
-    cluster.set("backup", repositories=[{"type": "host", "path": f"{REPOSITORY}-2"}])
+    cluster.set("backup", repositories=[{"type": "host", "path": "/srv/repository"}])
     cluster.apply()
     until(lambda: stored(cluster).outcome is Outcome.OK, 2 * SCHEDULER_TIMEOUT, "a new backup")
     assert cluster.restored_rows(table, "latest") == [1]

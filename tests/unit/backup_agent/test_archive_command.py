@@ -291,3 +291,12 @@ def test_a_replica_below_the_reserve_keeps_what_can_be_uploaded(spool, free, mar
     while_waiting("touch pg_wal/00000002.history")
     assert run() == (0, [])
     assert (len(spool.files()), len(spool.files("discarded"))) == (kept, not kept)
+
+
+def test_a_segment_that_every_repository_has_does_not_count_as_discarded(spool):
+    set_disk(free=4)
+    add_waiting("00000002.history", *map(segment, range(6, 9)))
+    for repository in (1, 2):
+        spool.mark_stored(NAME, repository)
+    assert run() == (0, [])
+    assert spool.files("discarded") == []

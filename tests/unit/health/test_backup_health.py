@@ -288,3 +288,8 @@ def test_an_older_backup_with_damaged_files_is_a_notice(agent, tmp_path):
     state = state_with_verdict(agent, tmp_path, incomplete={"2F": "bundle/1 is missing"})
     assert [each.usable for each in state.own_stanza.backups] == [False, True]
     assert [(each.id, each.severity.name) for each in findings(state)] == [("backup-damaged", "NOTICE")]
+
+
+def test_that_notice_does_not_hide_damage_to_the_newest_backup(agent, tmp_path):
+    state = state_with_verdict(agent, tmp_path, incomplete={"2F": "lost", "4F": "lost"}, problem="4F is lost")
+    assert [each.id for each in findings(state)] == ["restore-would-fail"]

@@ -201,6 +201,8 @@ def _backup_list_to_json(found: RepositoryContents) -> dict[str, Any]:
 
 def _format_backup_list(found: RepositoryContents) -> list[Line]:
     lines = [Line(text, Style.BAD) for text in found.own.problems]
+    if not found.own.backups and found.own.problems:
+        return [*lines, Line("no backup is available: kbpg diagnose explains the repair", Style.WARNING)]
     if not found.own.backups:
         return [*lines, Line("no backups yet: take one with kbpg backup", Style.WARNING)]
     several = len(found.repositories) > 1

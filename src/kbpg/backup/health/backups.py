@@ -118,12 +118,13 @@ def check_unrestorable_backups(snapshot: Snapshot) -> Iterable[Observation]:
     """
     found = backup_state(snapshot, snapshot.primary)
     backups = found.own_stanza.backups if found and found.own_stanza else ()
+    is_promise_broken = found and any(each.problem for each in found.verdicts)
     for each in backups:
         if each.damaged and not any(_supersedes_damaged_backup(later, each) for later in backups):
             yield Observation(
                 CLUSTER, f"{each.label} could not be restored: {each.damaged}", subject=each.label
             )
-        elif each.incomplete and any(_supersedes_damaged_backup(later, each) for later in backups):
+        elif each.incomplete and each is not backups[-1] and not is_promise_broken:
             yield Observation(
                 CLUSTER,
                 f"{each.label} cannot be restored: {each.incomplete}; a later backup exists",
