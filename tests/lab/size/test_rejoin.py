@@ -57,7 +57,7 @@ def isolated(cluster, host):
     """A checkpoint that no replica receives recycles WAL, whether or not the demotion writes another."""
     with blocked(cluster, host, "5432"):
         psql(cluster, host, "checkpoint")
-        with blocked(cluster, host, "7000,8008"):
+        with blocked(cluster, host, "7000,2379,2380,8008"):
             yield
 
 
