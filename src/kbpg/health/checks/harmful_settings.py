@@ -6,11 +6,11 @@ from collections.abc import Iterable
 
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import Check, Observation
-from kbpg.health.checks.remedies import kbpg_psql_command
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.harmful_settings import CLUSTER_WIDE, HarmfulSetting, find_harmful_settings
 from kbpg.inventory.parameter_effects import Sessions, find_consequence
+from kbpg.services.psql_command import kbpg_psql_command
 from kbpg.services.session_defaults import format_alter_clause, reset_statements
 
 
