@@ -41,10 +41,10 @@ def own_settings(major: int) -> dict[str, str]:
     return OWN_SETTINGS | ({TRANSACTION_TIMEOUT: "0"} if major >= TRANSACTION_TIMEOUT_SINCE else {})
 
 
-def format_options(settings: Mapping[str, str]) -> str:
+def format_options(settings: Mapping[str, str], separator: str = " ") -> str:
     """Return the value for libpq's `options`, or PGOPTIONS."""
     escaped = {name: value.replace("\\", "\\\\").replace(" ", "\\ ") for name, value in settings.items()}
-    return " ".join(f"-c {name}={value}" for name, value in escaped.items())
+    return separator.join(f"-c{separator}{name}={value}" for name, value in escaped.items())
 
 
 def disable_transaction_timeout(connection: Any) -> None:

@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
+from urllib.parse import unquote
 
 import pytest
 import yaml
@@ -22,7 +23,7 @@ from kbpg.hosts.host import Output
 from kbpg.inventory.load import parse
 from kbpg.inventory.types import METRICS_ROLE
 from kbpg.monitoring.steps import exporter_containers, s08_monitoring
-from kbpg.monitoring.steps.exporter_containers import MetricsFact
+from kbpg.monitoring.steps.exporter_containers import SESSION_OPTIONS, MetricsFact
 from kbpg.secret import Secret
 from kbpg.services.machine import SystemFact
 from kbpg.services.postgres import max_connections
@@ -273,3 +274,7 @@ def test_metrics_fact_checks_for_the_expected_line() -> None:
     assert not fact.parse(200, "# TYPE pg_up gauge\npg_up 0\n")
     with pytest.raises(NotKnown, match="port 9187 returned HTTP 500"):
         fact.parse(500, "")
+
+
+def test_the_exporter_can_split_its_session_options_at_spaces() -> None:
+    assert all("=" in part for part in unquote(SESSION_OPTIONS).split(" "))

@@ -62,6 +62,8 @@ SCRAPE_TIMEOUT = 20.0
 """Seconds. A scrape adds up the file sizes of every database, and competes with kbpg's own queries."""
 LOGGED_IN_METRIC = "pg_replication_is_replica "
 """Each scrape logs in for this. `pg_up` keeps its connection, so its first value after a PostgreSQL restart is 0."""
+SESSION_OPTIONS = quote(format_options(OWN_SETTINGS, separator="\t"))
+"""The exporter splits its connection string at each space, even within quotes, and needs a `=` in every part."""
 COLLECTORS = (
     *("cpu", "diskstats", "filefd", "filesystem", "loadavg", "meminfo", "netdev", "pressure", "stat"),
     *("textfile", "timex", "uname", "vmstat"),
@@ -114,7 +116,7 @@ def host_exporters(context: Context, host: Host) -> list[Exporter]:
     )
     # pg_stat_statements is installed in this database, and covers all databases
     uri = f"{host.address}:{ports.postgresql}/postgres?{_connection_tls_options(context)}"
-    uri += f"&options={quote(format_options(OWN_SETTINGS))}"
+    uri += f"&options={SESSION_OPTIONS}"
     is_delayed = context.inventory.topology.delay_of(host.name)  # the role arrives after the delay
     postgresql = Exporter(
         POSTGRESQL_METRICS,
