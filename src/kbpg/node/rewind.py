@@ -18,6 +18,7 @@ from kbpg.durable import fsync
 from kbpg.node.rewind_files import FileSizes, SavedWal
 from kbpg.node.rewind_filter import find_skipped_wal
 from kbpg.node.rewind_relay import relay_to
+from kbpg.own_sessions import OWN_SETTINGS, format_options
 
 MARKER = "global/kbpg-rewinding"
 """Exists while the data may be partly rewound. It is a named pipe: pg_rewind would remove a regular file."""
@@ -32,7 +33,8 @@ KEEPALIVES = {
     "tcp_user_timeout": 60_000,
 }
 """Without them, pg_rewind would wait two hours for a source that has lost power."""
-SESSION_OPTIONS = "-c statement_timeout=0 -c idle_session_timeout=0"
+SESSION_OPTIONS = format_options(OWN_SETTINGS)
+"""pg_rewind disables transaction_timeout by itself."""
 CONNECTION_LIMITS = {"connect_timeout": 10, "options": SESSION_OPTIONS, **KEEPALIVES}
 ENVIRONMENT = {"LC_ALL": "C", "PGOPTIONS": SESSION_OPTIONS, "PGMAXPROTOCOLVERSION": "3.0"}
 
