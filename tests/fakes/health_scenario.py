@@ -73,6 +73,7 @@ from kbpg.resources.userlist import AuthUserEntry, UserlistFact
 from kbpg.resources.virtual_ip import AddressUserFact
 from kbpg.secret import Secret
 from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact
+from kbpg.services.container_files import WithoutDocker
 from kbpg.services.damaged_pages import LoggedPagesFact
 from kbpg.services.data_directory import DataFact, DataState, ownership_record_path
 from kbpg.services.divergence import BranchFact
@@ -466,6 +467,8 @@ class Scenario:
                 return answer
         if isinstance(fact, RowsFact):
             return self._rows(host, fact)
+        if isinstance(fact, WithoutDocker):
+            return self._answer(host, fact.probe)
         if isinstance(fact, LogTailFact):
             return LogTail(now=20, marked_at=10, start=0, last_entry=10)
         if isinstance(fact, CollectorStatusFact):

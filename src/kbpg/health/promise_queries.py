@@ -18,6 +18,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost, merge_facts
 from kbpg.health.batch import query_hosts
 from kbpg.hosts.host import Reader
+from kbpg.services.container_files import WithoutDocker
 
 PROBES_TIMEOUT = 15.0
 MAX_OTHER_DATABASES = 8
@@ -38,7 +39,7 @@ def catalog_queries(context: Context) -> FactsByHost:
 
 def stored_result_queries(context: Context) -> FactsByHost:
     probes = ({each.host: [each.stored_probes(context)]} for each in list_services(context))
-    return merge_facts(*probes, {name: [LogTailFact()] for name in context.db_names})
+    return merge_facts(*probes, {name: [WithoutDocker(LogTailFact())] for name in context.db_names})
 
 
 def status_probes(context: Context, facts: Facts, health: Assessment, *, log_in: bool) -> FactsByHost:

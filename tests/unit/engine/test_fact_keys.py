@@ -36,6 +36,7 @@ VALUES: dict[str, tuple[Any, ...]] = {
     "tuple[Page, ...]": ((),),
     "ExtraSecrets": (ExtraSecrets(), ExtraSecrets(("a",))),
     "Condition | None": (None,),
+    "ContainerProbe[Any]": (),  # WithoutDocker is another way to read the same fact
     "ExternalEtcd": (None,),
     "ExternalCertificates | None": (None,),
     "Secret": (SECRET,),

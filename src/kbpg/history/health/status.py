@@ -10,6 +10,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.health.status_hooks import StatusHooks, StatusSection
 from kbpg.history.services.collector import CollectorStatusFact
+from kbpg.services.container_files import WithoutDocker
 
 MAX_AGE = 300
 FAILURE_GRACE = 75
@@ -18,7 +19,7 @@ _REMEDY = "reset the parameter that {kbpg} diagnose lists, or free disk space; o
 
 
 def _facts(context: Context) -> Sequence[Fact[object]]:
-    return [CollectorStatusFact()] if context.inventory.query_history else []
+    return [WithoutDocker(CollectorStatusFact())] if context.inventory.query_history else []
 
 
 def verify_history(context: Context, facts: Facts) -> Iterator[Verification]:

@@ -10,6 +10,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.health.status_hooks import StatusHooks, StatusSection
 from kbpg.log_shipping.services.shipper import DeliveryFact
+from kbpg.services.container_files import WithoutDocker
 from kbpg.services.layout import LOG_SHIPPER
 
 MAX_AGE = 300
@@ -18,7 +19,7 @@ MAX_TRANSIT = 90
 
 
 def _facts(context: Context) -> Sequence[Fact[object]]:
-    return [DeliveryFact()] if context.inventory.log_shipping else []
+    return [WithoutDocker(DeliveryFact())] if context.inventory.log_shipping else []
 
 
 def verify_shipping(context: Context, facts: Facts) -> Iterator[Verification]:
