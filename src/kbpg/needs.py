@@ -45,22 +45,33 @@ class Situation(Enum):
     UPGRADE = "A [major version upgrade](major-upgrade.md) has been neither finished nor undone."
     INTERRUPTED_UPGRADE = "At a standby site: an upgrade was interrupted while cutting over or finishing."
     PASSWORD_ROTATION = "A [rotation](credentials.md) is running or was interrupted."  # noqa: S105 (no password)
-    CONSENSUS_MIGRATION = "The hosts have not finished moving to the inventory's [consensus store](etcd.md)."
+    CONSENSUS_MIGRATION = "The nodes have begun to move to another [consensus store](etcd.md)."
     MISSED_CA_REPLACEMENT = "The hosts have missed a [replacement of the CA](tls.md)."
     MISSING_CREDENTIALS = "The credentials file does not exist."
     SUPERSEDED_SECRETS = "A secret that the command uses has been [replaced from elsewhere](teams.md)."
     OUTDATED_INVENTORY = "The inventory would revert newer changes to a [protected cluster](teams.md)."
     UNCONFIRMED_CHANGE = "The inventory has a change that `cluster.protect` covers, and it is not confirmed."
+    UNAPPLIED_CONSENSUS = "The inventory names another consensus store, and the migration has not begun."
     UNUSABLE_PEER_FILE = "The other site's inventory is missing, or does not match this one."
 
 
 ANY_SITE = frozenset({Situation.STANDBY_SITE, Situation.FENCED_SITE, Situation.EMPTY_SITE})
+ANY_OUTAGE = frozenset(
+    {
+        Situation.UNREACHABLE_HOST,
+        Situation.UPGRADE,
+        Situation.PASSWORD_ROTATION,
+        Situation.CONSENSUS_MIGRATION,
+    }
+)
+"""What must not refuse a repair: a host can fail during any of these operations, which then wait for the repair."""
 
 _FOR_EVERY_SESSION = {Situation.UNREACHABLE_HOST, Situation.MISSING_CREDENTIALS}
 _FOR_READING = {*_FOR_EVERY_SESSION, Situation.UPGRADE}
 _FOR_APPLYING_INVENTORY = {
     Situation.OUTDATED_INVENTORY,
     Situation.UNCONFIRMED_CHANGE,
+    Situation.UNAPPLIED_CONSENSUS,
     Situation.UNUSABLE_PEER_FILE,
 }
 _RELEVANT_SITUATIONS: Mapping[Access, AbstractSet[Situation]] = {
@@ -82,6 +93,10 @@ class Effect(Enum):
     """An interrupted pause or Raft rebuild is dealt with first."""
     RENEWS_CERTIFICATES = auto()
     """Those that expire soon are reissued in memory. Other commands tolerate expired certificates."""
+    RESTORES_PRIMARY = auto()
+    """With the user's consent, it runs although an interrupted operation cannot be finished."""
+    LEAVES_OUT_LOST_HOSTS = auto()
+    """No host can be installed until it has finished, so it runs without empty hosts, and takes `--without`."""
     REPLACES_CA = auto()
     """It issues new certificates, so it needs none of the existing ones."""
     ROTATES_PASSWORDS = auto()

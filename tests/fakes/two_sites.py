@@ -9,6 +9,7 @@ from unittest.mock import MagicMock
 
 import yaml
 
+from kbpg.engine.context import Scope
 from kbpg.inventory.load import load
 from kbpg.node.adapter import node as adapter
 from kbpg.node.peer import POSITION_QUERY
@@ -132,6 +133,8 @@ class TwoSites:
         site = MagicMock(poll=lambda *arguments, **options: range(10))
         site.context.inventory = load(path)
         site.context.db_names = [site.context.inventory.first_db.name]
+        site.context.db_names_within_limit = site.context.db_names
+        site.context.scope = Scope()
         site.context.topology = site.context.inventory.topology
         site.read.return_value = None
         return SimulatedCluster(site, self, node)

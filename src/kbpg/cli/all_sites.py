@@ -237,7 +237,7 @@ def connect_site(target: Target, console: Console, stack: ExitStack) -> Target:
     target.options.mask = options.mask
     runtime = runtime_for_session(session, console)
     role = read_site_role(runtime)
-    obstacles = [error.message for error in session.unreachable.values()]
+    obstacles = [error.message for name, error in session.unreachable.items() if name not in options.without]
     if role is SiteRole.FENCED:
         obstacles.append(f"site {target.name} is fenced: run {target.command('site', 'rejoin')}")
     return replace(target, role=role, obstacle="\n".join(obstacles) or None, connection=runtime)

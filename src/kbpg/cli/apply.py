@@ -30,7 +30,7 @@ ALL_STEPS_NEEDS = Needs(
     runs_despite={Situation.STANDBY_SITE, Situation.UPGRADE, Situation.MISSING_CREDENTIALS},
     effects={Effect.INSTALLS_SITE, Effect.RENEWS_CERTIFICATES, Effect.CREATES_ROLES},
 )
-APPLY_ALL_NEEDS = ALL_STEPS_NEEDS.also_despite(Situation.CONSENSUS_MIGRATION)
+APPLY_ALL_NEEDS = ALL_STEPS_NEEDS.also_despite(Situation.UNAPPLIED_CONSENSUS, Situation.CONSENSUS_MIGRATION)
 """It makes the consensus store match the inventory, which must happen before any other change."""
 
 

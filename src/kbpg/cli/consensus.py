@@ -11,7 +11,7 @@ import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
-from kbpg.cli.options import command_group
+from kbpg.cli.options import IgnoreUnfinishedOption, command_group
 from kbpg.cli.output import format_table
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.cluster import consensus_members
@@ -20,7 +20,7 @@ from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused, UsageError
 from kbpg.inventory.load import load
-from kbpg.needs import ANY_SITE, READ_REACHABLE_HOSTS, Access, Needs, Situation
+from kbpg.needs import ANY_SITE, READ_REACHABLE_HOSTS, Access, Effect, Needs, Situation
 from kbpg.operations import store_rebuild
 from kbpg.operations.consensus import store_operations
 from kbpg.operations.raft import BeforeRebuild, Rebuild, why_not_rebuild
@@ -33,9 +33,15 @@ app = command_group("Inspect and repair Patroni's consensus store: Raft or etcd.
 
 CHANGE_STORE_NEEDS = Needs(
     Access.CONFIGURE,
-    runs_despite={*ANY_SITE, Situation.UNREACHABLE_HOST, Situation.PASSWORD_ROTATION},
+    runs_despite={
+        *ANY_SITE,
+        Situation.UNREACHABLE_HOST,
+        Situation.PASSWORD_ROTATION,
+        Situation.UNAPPLIED_CONSENSUS,
+    },
     secrets=SERVICE_SECRETS | {"POSTGRES_REPLICATION_PASS", "POSTGRES_REWIND_PASS"},
 )
+REBUILD_NEEDS = CHANGE_STORE_NEEDS.with_effects(Effect.RESTORES_PRIMARY)
 
 
 @app.command()
@@ -79,7 +85,7 @@ def remove_member(
 
 
 @app.command()
-@declares(CHANGE_STORE_NEEDS)
+@declares(REBUILD_NEEDS)
 def rebuild(
     ctx: typer.Context,
     without: Annotated[
@@ -91,6 +97,7 @@ def rebuild(
             "repeated.",
         ),
     ] = None,
+    ignore_unfinished: IgnoreUnfinishedOption = False,
 ) -> None:
     """Rebuild the consensus store after a permanent loss of quorum.
 
@@ -98,7 +105,7 @@ def rebuild(
     PostgreSQL's data is not touched. If interrupted, run it again. An unreachable host may still be running as a
     primary: power it off first, or you risk split brain.
     """
-
+    ctx.obj.ignore_unfinished = ignore_unfinished
     raise typer.Exit(rebuild_store(ctx.obj, tuple(without or ())))
 
 
@@ -115,7 +122,7 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
     for name in without:
         inventory.require_db_host(inventory.host(name).name)
     with Console.from_options(options) as console:
-        with open_session_with_spinner(options, console, "consensus rebuild", CHANGE_STORE_NEEDS) as session:
+        with open_session_with_spinner(options, console, "consensus rebuild", REBUILD_NEEDS) as session:
             runtime = runtime_for_session(session, console)
             work = store_operations(runtime).plan_rebuild(without)
             if isinstance(work, RebuildPlan):

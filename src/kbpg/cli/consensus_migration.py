@@ -15,7 +15,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.model import CLUSTER, Impact, Status
 from kbpg.engine.run import Run
-from kbpg.errors import Refused
+from kbpg.errors import KbpgError, Refused
 from kbpg.operations.consensus_migration import PREPARATION, Migration
 from kbpg.services.consensus import consensus_store
 from kbpg.services.consensus_record import (
@@ -96,7 +96,11 @@ class _StoreChange:
         started = time.monotonic()
         outcome = migration_outcome(run.session, self._record, Status.CHANGED)
         runtime = runtime_for_session(run.session, run.console)
-        self._record = Migration(runtime, self._record, self._record.leaving or self._desired).run()
+        try:
+            self._record = Migration(runtime, self._record, self._record.leaving or self._desired).run()
+        except KbpgError as error:
+            error.hint = error.hint or "kbpg diagnose"
+            raise
         run.earlier_changes.append(replace(outcome, seconds=time.monotonic() - started))
         context = with_store(self._context, self._record.store)
         run.session = replace(run.session, context=context, known=FactStore())

@@ -19,9 +19,9 @@ from kbpg.cli.all_sites import AllSites, Target, open_all_sites, whole_system_co
 from kbpg.cli.apply import connect_and_apply
 from kbpg.cli.apply_all_sites import run_at_each_site
 from kbpg.cli.apply_run import Applied, ApplyRequest
-from kbpg.cli.console import Console, Line, Style, print_unmasked
+from kbpg.cli.console import Console, Line, Style, print_unmasked, require_confirmation
 from kbpg.cli.declarations import declares
-from kbpg.cli.options import ROTATION_NEEDS_ALL_HOSTS, command_group
+from kbpg.cli.options import ROTATION_NEEDS_ALL_HOSTS, WithoutLostHostOption, command_group
 from kbpg.cli.output import StepPrinter, format_skipped_hosts
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner
 from kbpg.cluster.combined_sites import await_replay
@@ -47,6 +47,7 @@ from kbpg.inventory.load import load
 from kbpg.inventory.topology import SiteRole
 from kbpg.needs import NO_SESSION, READ_LOST_FILES, Access, Effect, Needs, Situation
 from kbpg.operations import credential_recovery, password_rotation
+from kbpg.operations.consensus import store_operations
 from kbpg.operations.credential_recovery import APP_PASSWORD, RecoveredSecrets
 from kbpg.operations.password_rotation import PasswordRotationPhase, RotatingSite
 from kbpg.operations.raft_password import raft_rotation_blockers
@@ -69,6 +70,7 @@ ROTATE_NEEDS = Needs(
     runs_despite={Situation.STANDBY_SITE, Situation.PASSWORD_ROTATION},
     effects={Effect.PAUSES_CLIENTS, Effect.ROTATES_PASSWORDS},
 )
+RESUME_ROTATION_NEEDS = ROTATE_NEEDS.with_effects(Effect.LEAVES_OUT_LOST_HOSTS)
 
 
 @app.command()
@@ -207,9 +209,12 @@ def rotate(
 
 
 @app.command("resume-rotation")
-@declares(ROTATE_NEEDS)
-def resume_rotation(ctx: typer.Context, cut_transactions: CutTransactionsOption = False) -> None:
+@declares(RESUME_ROTATION_NEEDS)
+def resume_rotation(
+    ctx: typer.Context, cut_transactions: CutTransactionsOption = False, without: WithoutLostHostOption = None
+) -> None:
     """Finish an interrupted rotation."""
+    ctx.obj.without = tuple(without or ())
     raise typer.Exit(rotate_passwords(ctx.obj, [], resume=True, cut=cut_transactions))
 
 
@@ -357,7 +362,7 @@ def rotate_passwords(options: Options, words: Sequence[str], *, resume: bool, cu
                 target.options,
                 sites.console,
                 "credentials rotate",
-                ROTATE_NEEDS,
+                RESUME_ROTATION_NEEDS if resume else ROTATE_NEEDS,
                 preparation=ExplainUnreachable(ROTATION_NEEDS_ALL_HOSTS),
             )
             sessions[target.name] = stack.enter_context(opening)
@@ -433,6 +438,8 @@ class _RotationRunner:
         try:
             if new:
                 rotated += rotation.changed_variables(self._old, new)
+                if ROTATED_SEPARATELY in rotated:
+                    self._confirm_store_password_change()
                 proven += self._apply_new_passwords(new, cut=cut)
             parts = rotation.split_into_batches([name for name in names if name not in rotated])
             if any(ROTATED_SEPARATELY in part for part in parts):
@@ -458,6 +465,12 @@ class _RotationRunner:
         )
         self._sites.conclude(change)
         return int(Exit.OK)
+
+    def _confirm_store_password_change(self) -> None:
+        for runtime in map(self._create_runtime, self._sessions):
+            if warning := store_operations(runtime).password_change_warning():
+                self._console.log_line(warning, Style.WARNING)
+                require_confirmation(self._sites.own.options, self._console, "continue?")
 
     def _apply_new_passwords(self, new: ParsedCredentialsFile, *, cut: bool) -> list[str]:
         """Apply the passwords in `new`, replace the old file with it, and return a line for each verification.
@@ -573,6 +586,9 @@ class _RotationRunner:
         for who, option in (user for name, user in users.items() if name in names):
             lines.append(Line(f"{who} must use the new password from now on; to print it:", Style.WARNING))
             lines.append(Line(f"  {own.command('uri', *option, '--show-password')}"))
+        if lost := sorted(name for each in self._sessions for name in each.context.scope.lost):
+            command = whole_system_command(own.inventory, "apply-all")
+            lines.append(Line(f"next: install {', '.join(lost)} with {command}", Style.HINT))
         return lines
 
 

@@ -12,7 +12,12 @@ import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
-from kbpg.cli.options import command_group, command_with_subcommands, defers_to_subcommand
+from kbpg.cli.options import (
+    WithoutLostHostOption,
+    command_group,
+    command_with_subcommands,
+    defers_to_subcommand,
+)
 from kbpg.cli.replace_ca import REPLACE_CA_NEEDS, replace_ca
 from kbpg.credentials import edit, storage
 from kbpg.credentials.model import BACKUP_KEY, EXTERNAL_SECRET_NAMES, NAMES, REQUIRED, ROLE_PASSWORD_PATTERN
@@ -46,7 +51,7 @@ AFTER_REMOVAL = (
 
 @replace_ca_app.callback()
 @declares(REPLACE_CA_NEEDS)
-def begin_ca_replacement(ctx: typer.Context) -> None:
+def begin_ca_replacement(ctx: typer.Context, without: WithoutLostHostOption = None) -> None:
     """Replace a lost, leaked or expiring CA, at both sites, while the cluster keeps serving.
 
     This adds a new CA to ca.crt, and every service trusts both. Give that file to the clients, then run
@@ -54,16 +59,18 @@ def begin_ca_replacement(ctx: typer.Context) -> None:
     """
     if defers_to_subcommand(ctx):
         return
+    ctx.obj.without = tuple(without or ())
     replace_ca(ctx.obj, finish=False)
 
 
 @replace_ca_app.command("finish")
 @declares(REPLACE_CA_NEEDS)
-def finish_ca_replacement(ctx: typer.Context) -> None:
+def finish_ca_replacement(ctx: typer.Context, without: WithoutLostHostOption = None) -> None:
     """Switch to the new CA, once the clients have the new ca.crt.
 
     All certificates and keys are replaced, and the old CA is removed.
     """
+    ctx.obj.without = tuple(without or ())
     replace_ca(ctx.obj, finish=True)
 
 

@@ -10,29 +10,48 @@ from typing import Any
 
 import typer
 
+from kbpg.cli.all_sites import read_site_role
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
 from kbpg.cli.output import StepPrinter, format_count
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session
+from kbpg.credentials.rotation import RESUME_COMMAND
 from kbpg.engine.gather import make_cluster_runtime
-from kbpg.engine.model import CLUSTER, CONTROLLER
+from kbpg.engine.model import CLUSTER, CONTROLLER, Runtime
 from kbpg.engine.options import Options
-from kbpg.errors import HostError
+from kbpg.errors import HostError, Refused
 from kbpg.health.batch import LOG_READ_TIMEOUT
 from kbpg.health.diagnose import Diagnosis, diagnose_cluster
-from kbpg.health.finding import Finding, Repair, Severity
+from kbpg.health.finding import Action, Finding, Repair, Severity
 from kbpg.health.repair import RepairAttempt, RepairContext, RepairLoop, RepairVerdict, perform_repair
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE
-from kbpg.needs import READ_FOR_DIAGNOSIS, Access, Needs, Situation
+from kbpg.inventory.topology import SiteRole
+from kbpg.local import format_kbpg_command
+from kbpg.needs import ANY_OUTAGE, READ_FOR_DIAGNOSIS, Access, Needs, Situation
+from kbpg.services.consensus_record import find_record, record_facts
 from kbpg.session import Session
 from kbpg.steps import all_steps
 
 app = command_with_subcommands()
 
 REPAIR_NEEDS = Needs(
-    Access.CONFIGURE, runs_despite={Situation.UNREACHABLE_HOST, Situation.STANDBY_SITE, Situation.UPGRADE}
+    Access.CONFIGURE,
+    runs_despite={*ANY_OUTAGE, Situation.STANDBY_SITE, Situation.FENCED_SITE, Situation.UNAPPLIED_CONSENSUS},
 )
+ACTIONS_WITHOUT_CONFIGURATION = frozenset(
+    {
+        Action.START_DOCKER,
+        Action.START_CONTAINER,
+        Action.REINITIALIZE,
+        Action.RESUME_PATRONI,
+        Action.RESUME_REPLAY,
+        Action.RESUME_POOLER,
+        Action.RECONNECT_POOLER,
+        Action.CREATE_SLOT,
+    }
+)
+"""The repairs that are safe at a fenced site, and while the hosts have different passwords or consensus stores."""
 
 
 @app.callback()
@@ -245,7 +264,26 @@ def _create_repair_loop(
         found = diagnose_cluster(session.context, session.hosts, session.unreachable)
         return found.filter_by_hosts(options.limit) if options.limit else found
 
-    return RepairLoop(run_checks, lambda what: perform_repair(bench, what), guide)
+    def perform(repair: Repair) -> str:
+        require_safe_action(runtime, repair.action)
+        return perform_repair(bench, repair)
+
+    return RepairLoop(run_checks, perform, guide)
+
+
+def require_safe_action(runtime: Runtime, action: Action) -> None:
+    """Raise `Refused` if this repair must wait for another operation."""
+    if action in ACTIONS_WITHOUT_CONFIGURATION:
+        return
+    context = runtime.context
+    if context.credentials.previous:
+        raise Refused("this repair must wait for the password rotation", hint=RESUME_COMMAND)
+    records = runtime.refresh_facts(dict.fromkeys(context.db_names, record_facts(context)))
+    if find_record(context, records).leaving:
+        raise Refused("this repair must wait for the consensus migration", hint="kbpg apply-all")
+    if context.inventory.site and read_site_role(runtime) is SiteRole.FENCED:
+        command = format_kbpg_command(context.inventory.path, "site", "rejoin")
+        raise Refused("this repair must wait until the site has rejoined", hint=command)
 
 
 def format_repair_summary(attempts: Sequence[RepairAttempt], could_ask: bool) -> list[Line]:

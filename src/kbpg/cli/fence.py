@@ -12,13 +12,14 @@ from kbpg.engine.options import Options
 from kbpg.errors import KbpgError, Refused, UsageError
 from kbpg.health.batch import query_hosts
 from kbpg.inventory.load import load
-from kbpg.needs import READ_FOR_DIAGNOSIS, Access, Needs, Situation
+from kbpg.needs import ANY_OUTAGE, READ_FOR_DIAGNOSIS, Access, Effect, Needs
 from kbpg.operations import fence
 from kbpg.services.serving import effective_context, effective_context_facts
 
 FENCE_NEEDS = Needs(
     Access.OPERATE,
-    runs_despite={Situation.UNREACHABLE_HOST, Situation.UPGRADE, Situation.PASSWORD_ROTATION},
+    runs_despite=ANY_OUTAGE,
+    effects={Effect.RESTORES_PRIMARY},
     secrets=NODE_SECRETS,
 )
 FENCE_AND_SWITCH_NEEDS = replace(FENCE_NEEDS, secrets=SERVICE_SECRETS)

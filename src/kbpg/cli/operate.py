@@ -15,6 +15,7 @@ from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.fence import FENCE_AND_SWITCH_NEEDS, FENCE_NEEDS, fence_primary
 from kbpg.cli.options import (
+    IgnoreUnfinishedOption,
     command_group,
     command_with_subcommands,
     defers_to_subcommand,
@@ -38,7 +39,7 @@ from kbpg.engine.options import Options
 from kbpg.errors import Exit, HostError, Refused, UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
-from kbpg.needs import ANY_SITE, READ_FOR_DIAGNOSIS, Access, Effect, Needs, Situation
+from kbpg.needs import ANY_OUTAGE, ANY_SITE, READ_FOR_DIAGNOSIS, Access, Effect, Needs, Situation
 from kbpg.operations import patroni_pause, split_brain
 from kbpg.operations.failover import (
     FailoverState,
@@ -69,11 +70,10 @@ RECONNECT_NEEDS = Needs(
     runs_despite={*ANY_SITE, Situation.UNREACHABLE_HOST, Situation.UPGRADE},
     secrets=frozenset({"PGBOUNCER_AUTH_PASS"}),
 )
-
-# These repairs may be needed before an interrupted rotation can finish
 FAILOVER_NEEDS = Needs(
     Access.OPERATE,
-    runs_despite={Situation.UNREACHABLE_HOST, Situation.UPGRADE, Situation.PASSWORD_ROTATION},
+    runs_despite=ANY_OUTAGE,
+    effects={Effect.RESTORES_PRIMARY},
     secrets=NODE_SECRETS,
 )
 MAINTENANCE_NEEDS = Needs(
@@ -81,7 +81,8 @@ MAINTENANCE_NEEDS = Needs(
     runs_despite={*ANY_SITE, Situation.UNREACHABLE_HOST, Situation.UPGRADE, Situation.PASSWORD_ROTATION},
     secrets=NODE_SECRETS,
 )
-REINIT_NEEDS = SWITCHOVER_NEEDS.also_despite(Situation.PASSWORD_ROTATION)
+RESUME_NEEDS = MAINTENANCE_NEEDS.also_despite(*ANY_OUTAGE)
+REINIT_NEEDS = SWITCHOVER_NEEDS.also_despite(*ANY_OUTAGE)
 
 
 def _format_switchover_result(done: SwitchoverResult, *, rejoined: bool) -> list[Line]:
@@ -170,10 +171,9 @@ def _require_proxies_reachable(session: Session, without: Sequence[str]) -> None
 
 def set_maintenance_mode(options: Options, *, paused: bool) -> int:
     """Turn Patroni's maintenance mode on or off, print which nodes confirm it and return the exit code."""
+    needs = MAINTENANCE_NEEDS if paused else RESUME_NEEDS
     with Console.from_options(options) as console:
-        with _connect_and_lock_db_hosts(
-            options, console, "pause" if paused else "resume", MAINTENANCE_NEEDS
-        ) as runtime:
+        with _connect_and_lock_db_hosts(options, console, "pause" if paused else "resume", needs) as runtime:
             if not paused and len(primaries := split_brain.read_branches(runtime)) > 1:
                 raise Refused(
                     f"cannot resume: {' and '.join(primaries)} are primaries, and Patroni would discard writes",
@@ -317,6 +317,7 @@ def failover(
     ctx: typer.Context,
     to: Annotated[str | None, typer.Option("--to", metavar="HOST", help="The db host to promote.")] = None,
     accept_loss: AcceptLossOption = False,
+    ignore_unfinished: IgnoreUnfinishedOption = False,
 ) -> None:
     """Promote a node in a cluster that has no primary.
 
@@ -330,6 +331,7 @@ def failover(
             "missing option --to",
             hint="name the db host to promote; if the primary hangs, use kbpg failover fence",
         )
+    ctx.obj.ignore_unfinished = ignore_unfinished
     raise typer.Exit(run_failover(ctx.obj, to, accept_loss=accept_loss))
 
 
@@ -343,8 +345,10 @@ def fence(
         typer.Option("--to", metavar="HOST", show_default=False, help="The replica to promote; optional."),
     ] = "",
     accept_loss: AcceptLossOption = False,
+    ignore_unfinished: IgnoreUnfinishedOption = False,
 ) -> None:
     """Kill a primary that hangs, and promote a replica."""
+    ctx.obj.ignore_unfinished = ignore_unfinished
     fence_primary(ctx.obj, to, accept_loss=accept_loss)
 
 
@@ -353,11 +357,13 @@ def fence(
 def demote_others(
     ctx: typer.Context,
     to: Annotated[str, typer.Option("--to", metavar="HOST", help="The db host that stays the primary.")],
+    ignore_unfinished: IgnoreUnfinishedOption = False,
 ) -> None:
     """Resolve a split brain by keeping one primary.
 
     The data of the other primaries is set aside, and they are cloned again.
     """
+    ctx.obj.ignore_unfinished = ignore_unfinished
     raise typer.Exit(resolve_split_brain(ctx.obj, to))
 
 
@@ -373,7 +379,7 @@ def pause(ctx: typer.Context) -> None:
 
 
 @app.command("resume")
-@declares(MAINTENANCE_NEEDS)
+@declares(RESUME_NEEDS)
 def resume(ctx: typer.Context) -> None:
     """Enable automatic failover again."""
 

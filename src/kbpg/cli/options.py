@@ -41,6 +41,21 @@ def defers_to_subcommand(ctx: typer.Context) -> bool:
     return True
 
 
+# --- Options that a command passes on to its session ---
+
+
+IgnoreUnfinishedOption = Annotated[
+    bool,
+    typer.Option(
+        "--ignore-unfinished", help="Continue even if an interrupted restore or cutover cannot be finished."
+    ),
+]
+WithoutLostHostOption = Annotated[
+    list[str] | None,
+    typer.Option("--without", metavar="HOST", help="Continue without this lost host; may be repeated."),
+]
+
+
 # --- --host ---
 
 

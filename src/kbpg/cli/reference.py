@@ -19,7 +19,15 @@ files. The tables on this page show the result. They are generated from the decl
 "Yes" means that the situation does not keep the command from starting. The operation then makes its own checks. For
 example, `upgrade` and a restore of the whole cluster need every host, `switchover` needs `--without` for an
 unreachable proxy, and `site switchover` needs both inventories. Neither `upgrade` nor `site switchover` begins during
-an [import](import.md). A command that [changes both sites](sites.md) is checked at each of them."""
+an [import](import.md). A command that [changes both sites](sites.md) is checked at each of them.
+
+`credentials replace-ca`, `credentials resume-rotation` and `site rejoin` leave out an empty host, and continue
+`--without` a lost one. At a fenced site, and during a rotation or a consensus migration, `diagnose repair` makes only
+the repairs that write no configuration.
+
+A command that takes the lock first finishes an interrupted restore or cutover. If that fails, `failover` and its
+subcommands, `consensus rebuild` and `site promote` print what could be lost, and continue with
+`--ignore-unfinished`."""
 
 TABLES: Mapping[str, Mapping[str, Situation]] = {
     "Hosts and sites": {
@@ -40,6 +48,7 @@ TABLES: Mapping[str, Mapping[str, Situation]] = {
         "superseded secrets": Situation.SUPERSEDED_SECRETS,
         "outdated inventory": Situation.OUTDATED_INVENTORY,
         "unconfirmed change": Situation.UNCONFIRMED_CHANGE,
+        "unapplied consensus": Situation.UNAPPLIED_CONSENSUS,
         "unusable peer file": Situation.UNUSABLE_PEER_FILE,
     },
 }

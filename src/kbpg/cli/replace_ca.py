@@ -29,7 +29,9 @@ from kbpg.session import Session
 from kbpg.steps.rotation import certificate_steps
 
 REPLACE_CA_NEEDS = Needs(
-    Access.CONFIGURE, runs_despite={*ANY_SITE, Situation.MISSED_CA_REPLACEMENT}, effects={Effect.REPLACES_CA}
+    Access.CONFIGURE,
+    runs_despite={*ANY_SITE, Situation.MISSED_CA_REPLACEMENT},
+    effects={Effect.REPLACES_CA, Effect.LEAVES_OUT_LOST_HOSTS},
 )
 """It brings hosts with any certificates up to date, at a site in any role."""
 
@@ -99,7 +101,13 @@ def replace_ca(options: Options, *, finish: bool) -> None:
         _report(sites, replacement, in_use=in_use)
         if in_use:
             sites.conclude(NEW_CA)
+        if in_use and not _unreachable_hosts(options, replacement):
             files.forget_former_ca(replacement.directory)
+
+
+def _unreachable_hosts(options: Options, replacement: CaReplacement) -> list[str]:
+    """Such a host may return with its old certificate, which only an unfinished replacement can deal with."""
+    return [name for each in replacement.locked for name in each.lost_hosts if name in options.without]
 
 
 def _lock_sites(sites: AllSites, stack: ExitStack) -> CaReplacement:
@@ -134,16 +142,28 @@ def _report(sites: AllSites, replacement: CaReplacement, *, in_use: bool) -> Non
     bundle = replacement.directory / CA_FILE
     where = f" at site {replacement.locked[0].name}" if replacement.down else ""
     fenced = [each for each in replacement.locked if each.role is SiteRole.FENCED]
+    unreachable = _unreachable_hosts(sites.own.options, replacement)
     if in_use:
         lines = [Line(f"the CA has been replaced{where}", Style.GOOD)]
         todo = [f"give clients {bundle} again, so that they stop trusting the old CA"]
         todo += [f"{each.command('site', 'rejoin')}, then {each.command('apply-all')}" for each in fenced]
+        todo += [
+            f"install {', '.join(each.lost_hosts)} with {each.command('apply-all')}"
+            for each in replacement.locked
+            if each.lost_hosts
+        ]
+        if unreachable:
+            todo.append(f"when all hosts are reachable, {sites.own.command(*FINISH)}")
     else:
         lines = [
             Line(f"all services{where} trust both CAs; their certificates are still the old ones", Style.GOOD)
         ]
         lines += [Line(f"site {name} is down, and was left out", Style.WARNING) for name in sites.missed]
-        todo = [f"give {bundle} to every client that verifies certificates", sites.own.command(*FINISH)]
+        without = [word for name in unreachable for word in ("--without", name)]
+        todo = [
+            f"give {bundle} to every client that verifies certificates",
+            sites.own.command(*FINISH, *without),
+        ]
     todo.insert(0, f"back up or commit {replacement.directory.parent}")
     document = {
         "replaced": in_use,

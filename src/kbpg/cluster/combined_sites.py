@@ -50,7 +50,8 @@ def _position_fact(runtime: Runtime) -> RowsFact:
 
 def _await_position(runtime: Runtime, position: int, seconds: float) -> None:
     fact = _position_fact(runtime)
-    behind = runtime.context.topology.serving_clients
+    context = runtime.context
+    behind = [name for name in context.topology.serving_clients if name not in context.scope.lost]
     for _ in runtime.poll(seconds):
         facts = runtime.refresh_facts(dict.fromkeys(behind, (fact,)))
         behind = [name for name in behind if (facts.get_or_none(fact, name) or [[0]])[0][0] < position]

@@ -27,6 +27,8 @@ class Scope:
     """The hosts that must reach the desired state: those `selected`, or else all. The others may be down."""
 
     selected: frozenset[str] = frozenset()
+    lost: frozenset[str] = frozenset()
+    """Those of the others that cannot return before this change has finished, so nothing may wait for them."""
 
     def __contains__(self, host: str) -> bool:
         return not self.selected or host in self.selected
@@ -138,9 +140,20 @@ class Context:
         return [host.name for host in self.db_hosts]
 
     @property
+    def db_names_within_limit(self) -> list[str]:
+        return [name for name in self.db_names if name in self.scope]
+
+    @property
     def db_names_outside_limit(self) -> list[str]:
         """Return the names of the db hosts that `--host` excludes, in inventory order."""
         return [name for name in self.db_names if name not in self.scope]
+
+    @property
+    def has_lost_spare_voters(self) -> bool:
+        """Whether so many voters are lost that no other can restart without interrupting the quorum."""
+        voters = self.topology.voters
+        lost = self.scope.lost.intersection(voters)
+        return bool(lost) and 2 * (len(voters) - len(lost) - 1) <= len(voters)
 
     @property
     def proxy_names(self) -> list[str]:

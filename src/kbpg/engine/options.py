@@ -27,6 +27,7 @@ class Options(ConnectOptions):
 
     `limit` selects hosts; empty means all. `renew_tls` reissues every host's certificate.
     `forced_undo` leaves an upgrade's interrupted cutover to `kbpg upgrade undo --force`.
+    `ignore_unfinished` and `without` belong to `Effect.RESTORES_PRIMARY` and `Effect.LEAVES_OUT_LOST_HOSTS`.
     `mask` redacts the secrets known so far. `words` is the command line without secrets. `journals` record the exit
     code, and `ending` the reason for a failure.
     """
@@ -40,6 +41,8 @@ class Options(ConnectOptions):
     color: bool = True
     renew_tls: bool = False
     forced_undo: bool = False
+    ignore_unfinished: bool = False
+    without: tuple[str, ...] = ()
     allow_revert: bool = False
     allow_superseded: bool = False
     mask: Callable[[str], str] = field(default=_mask_nothing, repr=False)

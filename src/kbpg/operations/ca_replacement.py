@@ -68,7 +68,7 @@ def require_new_ca_trusted(runtime: Runtime) -> None:
                 name, f"Patroni does not accept the new CA: {error}", hint="kbpg diagnose"
             ) from error
 
-    for name in runtime.context.db_names:
+    for name in runtime.context.db_names_within_limit:
         runtime.poll(TRUST_TIMEOUT, each=[name]).retry(partial(request, name), HostError)
 
 
@@ -79,7 +79,7 @@ def keep_former_certificates(runtime: Runtime) -> None:
     """Have the nodes go on presenting their present certificates to the other site."""
     file = FileFact(_tls_path(runtime, FORMER_CERTIFICATE), secret=True)
     facts = runtime.refresh_facts(dict.fromkeys(runtime.context.db_names, (file,)))
-    for name in runtime.context.db_names:
+    for name in runtime.context.db_names_within_limit:
         if not facts.get_or_none(file, name):  # one from an earlier replacement is what that site trusts
             leaf = runtime.context.pki.hosts[name]
             content = leaf.certificate + leaf.key.reveal().encode()
@@ -88,14 +88,14 @@ def keep_former_certificates(runtime: Runtime) -> None:
 
 def trust_former_ca_for_other_site(runtime: Runtime) -> None:
     """That site may be lost at any point, and return with its old certificates."""
-    for name in runtime.context.db_names if runtime.context.inventory.site else ():
+    for name in runtime.context.db_names_within_limit if runtime.context.inventory.site else ():
         runtime.hosts[name].write(
             _tls_path(runtime, FORMER_CA), runtime.context.pki.former_ca, owner=OWNER, mode=0o600
         )
 
 
 def remove_former_file(runtime: Runtime, file: str) -> None:
-    for name in runtime.context.db_names:
+    for name in runtime.context.db_names_within_limit:
         runtime.hosts[name].run(["rm", "-f", _tls_path(runtime, file)])
 
 

@@ -35,6 +35,10 @@ class StoreOperations:
     def _plan_new_quorum(self, without: tuple[str, ...]) -> RebuildPlan | Rebuild:
         return store_rebuild.plan_rebuild(self.runtime, without, reset=True)
 
+    def password_change_warning(self) -> str | None:
+        """Return what the user must agree to before `change_password`."""
+        return None
+
     def change_password(
         self, write: WritePatroniFiles, pause_options: PauseOptions, proxies: Runtime
     ) -> list[str]:
@@ -66,6 +70,11 @@ class RaftOperations(StoreOperations):
 
     def _plan_new_quorum(self, without: tuple[str, ...]) -> Rebuild:
         return Rebuild(self.runtime, without)
+
+    def password_change_warning(self) -> str | None:
+        context = self.runtime.context
+        lost = ", ".join(name for name in context.topology.voters if name in context.scope.lost)
+        return f"without {lost}, writes are interrupted while the other nodes restart" if lost else None
 
     def change_password(
         self, write: WritePatroniFiles, pause_options: PauseOptions, proxies: Runtime

@@ -32,6 +32,7 @@ from kbpg.resources.image_rollout import ImageCheckedRollout
 from kbpg.resources.rolling import OneNodeAtATime
 from kbpg.services.consensus_record import ConsensusRecord, with_store
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SPEC
+from kbpg.services.installed_certificates import certificate_facts, empty_hosts
 from kbpg.services.layout import BRIDGE, PATRONI, PATRONI_STOP_TIMEOUT, RAFT_VOTER
 from kbpg.services.membership import find_unlisted_hosts, is_listening, membership_facts
 from kbpg.services.node_package import NODE_ZIP
@@ -80,6 +81,7 @@ class Migration:
         """Return the new record. Raises `KbpgError`."""
         rollout = OneNodeAtATime(self._old)
         if self._progress.state.leaving:
+            self._leave_out_replaced_hosts()
             self._require_same_hosts()
             self._recover()
         else:
@@ -127,6 +129,12 @@ class Migration:
             raise NotConverged("the members of the new store are not all connected", detail=problems)
         self._progress.begin(ConsensusMigrationPhase.RECORD)
         self._progress.record(leaving=self._target)
+
+    def _leave_out_replaced_hosts(self) -> None:
+        """An empty server that replaces a lost host is installed afterwards, on the new store."""
+        facts = self._runtime.refresh_facts(certificate_facts(self._old))
+        empty = empty_hosts(self._old, facts)
+        self._hosts = [name for name in self._hosts if name not in empty] or self._hosts
 
     def _require_same_hosts(self) -> None:
         facts = self._runtime.refresh_facts(membership_facts(self._old))

@@ -180,7 +180,7 @@ def _raise_if_failed(report: Report) -> None:
 
 def _wake_all_patronis(runtime: Runtime) -> None:
     """Make each Patroni load the new settings and write its password file now, instead of in its next HA cycle."""
-    for name in runtime.context.db_names:
+    for name in runtime.context.db_names_within_limit:
         with suppress(HostError):  # it then happens up to loop_wait later
             wake_patroni(runtime.context, runtime.hosts[name])
 

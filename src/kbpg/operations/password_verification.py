@@ -81,6 +81,7 @@ def verify_passwords(runtimes: Sequence[Runtime], names: Collection[str]) -> lis
         for runtime in runtimes
         for name in names
         for endpoint in _endpoints_for_password(runtime, name)
+        if endpoint.host in runtime.context.scope
     ]
     with ThreadPoolExecutor(WORKERS) as pool:
         tried = pool.map(
@@ -195,7 +196,7 @@ def _endpoints_for_password(runtime: Runtime, name: str) -> Iterator[LoginEndpoi
         for host in context.topology.current:
             yield _sql_endpoint(runtime, name, host, user, "postgres", ports.postgresql, query)
     elif name == "PATRONI_REST_PASS":
-        for host in context.db_names:
+        for host in context.db_names_within_limit:
             yield LoginEndpoint(
                 name,
                 host,
@@ -203,7 +204,7 @@ def _endpoints_for_password(runtime: Runtime, name: str) -> Iterator[LoginEndpoi
                 partial(_rest_api_accepts_password, context, runtime.hosts[host]),
             )
     elif name == "RAFT_PASS":
-        for host in consensus_store(context).member_hosts:
+        for host in (each for each in consensus_store(context).member_hosts if each in context.scope):
             yield LoginEndpoint(
                 name,
                 host,

@@ -108,6 +108,9 @@ def read_raft_password_state(runtime: Runtime) -> RaftPasswordState:
             old[name] = fetch_raft_status(runtime.hosts[name], port, before)
 
     def query_or_record_error(name: str) -> None:
+        if name in context.scope.lost:
+            silent[name] = "the host is lost"
+            return
         try:
             query_with_either_password(name)
         except (NotKnown, HostError) as silence:
@@ -229,6 +232,36 @@ def rotate_raft_password(
 
     Raises `NotConverged` if the next member cannot be restarted, or `HostError`; resuming continues from there.
     """
+    context = runtime.context
+    if context.scope.lost.intersection(context.topology.voters):
+        lines = _restart_remaining_voters(runtime, write)
+    else:
+        lines = _restart_voters_in_turn(runtime, write, pause_options, proxies)
+    # A client cannot be asked which password it has
+    for name in (each for each in context.topology.replica_only if each in context.scope):
+        await_rewind(runtime, name)
+        try_checkpoint(runtime, name)
+        _restart_with_new_password(runtime, name, write)
+        await_streaming(runtime, name, seconds=REJOIN_TIMEOUT)
+        lines.append(f"{name} was restarted")
+    return lines
+
+
+def _restart_remaining_voters(runtime: Runtime, write: WritePatroniFiles) -> list[str]:
+    """Without a lost member, there may be no order that keeps a majority. Writes stop until the new side has one."""
+    _require_unpaused(runtime)
+    seen = _await_member_responses(runtime)
+    primary = _await_primary(runtime, READY_TIMEOUT) if seen.has_side_with_majority else None
+    outdated = [name for name in (*seen.silent, *seen.old) if name in runtime.context.scope]
+    for name in sorted(outdated, key=lambda name: name == primary):
+        _restart_replica_with_new_password(runtime, seen, name, "", write)
+    _await_primary(runtime, REJOIN_TIMEOUT)
+    return [f"{name} was restarted" for name in outdated]
+
+
+def _restart_voters_in_turn(
+    runtime: Runtime, write: WritePatroniFiles, pause_options: PauseOptions, proxies: Runtime
+) -> list[str]:
     began, lines = time.monotonic(), list[str]()
     while (seen := _await_member_responses(runtime)).old:
         if not lines:
@@ -260,12 +293,6 @@ def rotate_raft_password(
     )
     if lines:
         lines.append(f"automatic failover was off for {time.monotonic() - began:.0f} s")
-    for name in runtime.context.topology.replica_only:  # a client cannot be asked which password it has
-        await_rewind(runtime, name)
-        try_checkpoint(runtime, name)
-        _restart_with_new_password(runtime, name, write)
-        await_streaming(runtime, name, seconds=REJOIN_TIMEOUT)
-        lines.append(f"{name} was restarted")
     return lines
 
 
@@ -299,7 +326,7 @@ def _await_member_responses(runtime: Runtime) -> RaftPasswordState:
     """Return the members' state once all of them respond, or at the timeout."""
     for _ in Poll(RESPONSE_TIMEOUT, POLL_INTERVAL):
         seen = read_raft_password_state(runtime)
-        if not seen.silent:
+        if seen.silent.keys() <= runtime.context.scope.lost:
             break
     return seen
 

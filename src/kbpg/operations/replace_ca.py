@@ -27,6 +27,7 @@ from kbpg.operations import ca_replacement as operation
 from kbpg.phases import Begins, Phase, Progress
 from kbpg.secret import Secret
 from kbpg.services import installed_certificates as installed
+from kbpg.services.consensus import consensus_store
 from kbpg.services.site_changes import SharedChange
 
 COMMAND = ("credentials", "replace-ca")
@@ -44,7 +45,7 @@ class ReplaceCaPhase(Phase):
 
 
 class SiteSession(Protocol):
-    """The command's session at one site, which holds the lock on all its hosts."""
+    """The command's session at one site, which holds the lock on its hosts."""
 
     def create_runtime(self, context: Context) -> Runtime: ...
 
@@ -75,13 +76,17 @@ class Operator(Protocol):
 
 
 class LockedSite:
-    """A site whose hosts are all connected. Its context follows the controller's files."""
+    """A site whose hosts are connected, except lost ones. Its context follows the controller's files."""
 
     def __init__(self, name: str, role: SiteRole | None, context: Context, session: SiteSession) -> None:
         self.name = name
         self.role = role
         self.runtime = session.create_runtime(context)
         self._session = session
+
+    @property
+    def lost_hosts(self) -> list[str]:
+        return sorted(self.runtime.context.scope.lost)
 
     def command(self, *words: str) -> str:
         return format_kbpg_command(self.runtime.context.inventory.path, *words)
@@ -158,6 +163,8 @@ class CaReplacement:
 
     def run(self, *, finish: bool) -> bool:
         """Return whether the new CA is in use; otherwise it is only trusted."""
+        for each in self.locked:
+            self._confirm_quorum_loss(each)
         if self.pki.replacement in (None, CaStage.TRUSTING):
             if self._has_expired(finish=finish):
                 self._skip_to_new_ca()
@@ -171,6 +178,18 @@ class CaReplacement:
             self._issue()
         self._retire()
         return True
+
+    def _confirm_quorum_loss(self, site: LockedSite) -> None:
+        """etcd reads its CA only at startup."""
+        context = site.runtime.context
+        store = consensus_store(context)
+        if store.own_containers and context.has_lost_spare_voters:
+            names = ", ".join(site.lost_hosts)
+            self._operator.warn(
+                f"without {names}, {store.title} has no quorum while each other member restarts: "
+                "writes may be interrupted, but no commit is lost"
+            )
+            self._operator.confirm(f"continue without {names}?")
 
     def _has_expired(self, *, finish: bool) -> bool:
         """Return whether certificates have expired, which rules out a rollout.

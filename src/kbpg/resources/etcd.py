@@ -147,7 +147,10 @@ class EtcdContainer(BackgroundContainer):
             else:
                 self._create_cluster(runtime)
         elif runtime.place in self._members.with_quorum(facts):
-            self._require_quorum_without_this_member(runtime)
+            if runtime.context.has_lost_spare_voters:
+                runtime.expect_downtime(DEADLINE)
+            else:
+                self._require_quorum_without_this_member(runtime)
             super().fix(runtime, change)
             self._members.await_quorum(runtime, [runtime.place])
         else:

@@ -16,7 +16,7 @@ from kbpg.credentials.certificates import (
     pki_for_inventory,
 )
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, FactsByHost
+from kbpg.engine.facts import Facts, FactsByHost, NotKnown
 from kbpg.errors import CredentialsError, Refused
 from kbpg.hosts.host import Writer
 from kbpg.hosts.trust import CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
@@ -71,6 +71,18 @@ def host_certificates(context: Context, facts: Facts) -> dict[str, x509.Certific
     """Return the certificate of each host that has one."""
     chains = {name: _installed(context, facts, name, CERTIFICATE) for name in context.host_names}
     return {name: chain[0] for name, chain in chains.items() if chain}
+
+
+def empty_hosts(context: Context, facts: Facts) -> list[str]:
+    """Return the hosts that are known to have neither a certificate nor a CA, and thus run no service."""
+
+    def lacks(host: str, name: str) -> bool:
+        try:
+            return facts.get(installed_tls_fact(context, host, name), host) is None
+        except NotKnown:
+            return False
+
+    return [host for host in context.host_names if lacks(host, CERTIFICATE) and lacks(host, CA_FILE)]
 
 
 def are_nodes_trusted(context: Context, facts: Facts) -> bool:

@@ -16,6 +16,7 @@ from kbpg.engine.model import CONTROLLER
 from kbpg.errors import Refused
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import CLIENT
+from kbpg.local import format_kbpg_command
 from kbpg.needs import Effect, Needs, Situation
 from kbpg.records.keeper import Records
 from kbpg.services.consensus_record import (
@@ -80,13 +81,24 @@ def check_ca_replacement(opening: OpeningSession, needs: Needs, known: FactStore
     opening.say("warning: " + "\n".join(error.lines()))
 
 
-def check_consensus_store(context: Context, facts: Facts, needs: Needs) -> None:
+def check_consensus_store(context: Context, facts: Facts, needs: Needs, warn: Callable[[str], None]) -> None:
     """Raises `Refused` if this command could start a node on the wrong consensus store."""
     installed = with_installed_store(context, facts)
-    if is_migration_due(installed, facts) and needs.is_refused_by(Situation.CONSENSUS_MIGRATION):
-        record = find_record(context, facts)
-        revert = "" if record.leaving else f", or set consensus: {record.store} again"
-        raise Refused(describe_migration(installed, record), hint=f"run kbpg apply-all first{revert}")
+    if not is_migration_due(installed, facts):
+        return
+    record = find_record(context, facts)
+    problem = describe_migration(installed, record)
+    command = format_kbpg_command(context.inventory.path, "apply-all")
+    if not record.leaving:
+        if needs.is_refused_by(Situation.UNAPPLIED_CONSENSUS):
+            raise Refused(problem, hint=f"run {command} first, or set consensus: {record.store} again")
+    elif needs.is_refused_by(Situation.CONSENSUS_MIGRATION):
+        raise Refused(problem, hint=f"run {command} first")
+    elif Effect.RESTORES_PRIMARY in needs.effects:
+        warn(
+            f"warning: {problem}, and a replica on {record.leaving} cannot be promoted while another "
+            f"is on {record.store}; if no primary emerges, run {command}"
+        )
 
 
 def check_protection(installed: Context, records: Records | None, needs: Needs) -> None:

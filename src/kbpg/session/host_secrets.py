@@ -21,7 +21,8 @@ def with_missing_certificates(opening: OpeningSession, needs: Needs, redactor: R
     from kbpg.services.installed_certificates import with_certificates_from_hosts  # seldom needed
 
     renews = Effect.RENEWS_CERTIFICATES in needs.effects
-    context = with_certificates_from_hosts(context, opening.hosts, early=renews)
+    selected = {name: host for name, host in opening.hosts.items() if name in context.scope}
+    context = with_certificates_from_hosts(context, selected, early=renews)
     redactor.add(context.pki.private_keys())
     return context
 

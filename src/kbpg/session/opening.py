@@ -98,11 +98,16 @@ def open_session(
             context.inventory, options, journal, talk.ask, stack, only, on_connect
         )
         stack.enter_context(close_on_interrupt(list(hosts.values())))
-        if unreachable and needs.is_refused_by(Situation.UNREACHABLE_HOST):
+        opening = replace(opening, hosts=hosts)
+        if Effect.LEAVES_OUT_LOST_HOSTS in needs.effects:
+            from kbpg.session.lost_hosts import without_lost_hosts  # seldom needed
+
+            preloading.join()
+            opening = without_lost_hosts(opening, unreachable)
+        elif unreachable and needs.is_refused_by(Situation.UNREACHABLE_HOST):
             preloading.join()
             details = functools.partial(preparation.unreachable_details, context, hosts, controller)
             raise_if_unreachable(unreachable, options.limit, details)
-        opening = replace(opening, hosts=hosts)
 
         # Lock the hosts, and read their state
         locks = HostLocks()
@@ -125,10 +130,10 @@ def open_session(
         checks.check_ca_replacement(opening, needs, known)
         facts = Facts(known, CONTROLLER)
         context = with_missing_certificates(opening, needs, redactor)
-        context = with_renewed_certificates(context, hosts, needs)
+        context = with_renewed_certificates(context, opening.hosts, needs)
         context = with_locked_roles(context, facts)
         context = with_recorded_images(context, facts)
-        checks.check_consensus_store(context, facts, needs)
+        checks.check_consensus_store(context, facts, needs, talk.tell)
         installed = with_installed_store(context, facts)
         checks.check_protection(installed, records, needs)
 
@@ -138,7 +143,7 @@ def open_session(
         checks.check_upgrade(serving, needs)
         checks.check_capabilities(serving, needs)
         if needs.takes_lock:
-            finish_unfinished_work(serving, files.unfinished, interrupted)
+            finish_unfinished_work(serving, needs, files.unfinished, interrupted)
             if context.sibling:  # an interrupted cutover may have ended either way
                 upgrade_state = opening.make_runtime().refresh_facts(UPGRADE_STATE.facts_by_host(installed))
                 context = serving_context(installed, upgrade_state)
@@ -146,7 +151,7 @@ def open_session(
         session = Session(
             context,
             files.credentials,
-            hosts,
+            opening.hosts,
             controller,
             journal,
             unreachable,

@@ -11,8 +11,15 @@ from kbpg.engine.facts import Fact, Facts, FactsByHost, FactStore
 from kbpg.engine.gather import gather
 from kbpg.engine.model import CONTROLLER
 from kbpg.engine.options import Options
+from kbpg.errors import KbpgError, Refused
+from kbpg.needs import Effect, Needs
 from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, StateFile
 from kbpg.workflow import DRILL_STATE_FILE, OpeningSession, SessionHooks, UnfinishedWork, Workflow
+
+RISK_OF_IGNORING = (
+    "possible data loss: a node that is promoted now may lack the commits made since that operation began, "
+    "and finishing the operation later may discard the node's own"
+)
 
 
 def list_workflows(capabilities: Capabilities) -> list[Workflow]:
@@ -65,7 +72,24 @@ def find_interrupted_on_hosts(
 
 
 def finish_unfinished_work(
-    opening: OpeningSession, on_controller: list[UnfinishedWork], on_hosts: list[Workflow]
+    opening: OpeningSession, needs: Needs, on_controller: list[UnfinishedWork], on_hosts: list[Workflow]
 ) -> None:
     for work in (*on_controller, *_load_unfinished_work(on_hosts, opening.context, opening.options)):
-        work.finish(opening)
+        try:
+            work.finish(opening)
+        except KbpgError as error:
+            if Effect.RESTORES_PRIMARY not in needs.effects:
+                raise
+            _require_consent_to_ignore(opening, error)
+
+
+def _require_consent_to_ignore(opening: OpeningSession, error: KbpgError) -> None:
+    """The operation may be waiting for the very primary that this command provides."""
+    refusal = Refused(
+        "could not finish an interrupted operation",
+        detail=[*error.lines(), RISK_OF_IGNORING],
+        hint="power off any db host that is unreachable, then proceed with --ignore-unfinished",
+    )
+    if not opening.options.ignore_unfinished:
+        raise refusal from error
+    opening.say("warning: " + "\n  ".join((refusal.message, *refusal.detail)))

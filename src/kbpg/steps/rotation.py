@@ -15,7 +15,7 @@ from kbpg.resources.files import File
 from kbpg.resources.probe import Probe
 from kbpg.services.layout import POOLER_USER
 from kbpg.services.sql_facts import RolesFact
-from kbpg.steps import all_steps, consensus, s02_patroni, s04_pgbouncer, s05_pgvector
+from kbpg.steps import CORE_STEPS, all_steps, consensus, s02_patroni, s04_pgbouncer, s05_pgvector
 from kbpg.steps.node import CertificateFile, patroni_file_resources
 from kbpg.steps.settings import select_stages
 
@@ -113,7 +113,23 @@ def certificate_steps(context: Context) -> list[Step]:
         items = (item for stage in step.stages(context) for item in stage.items)
         return any(isinstance(item.resource, CertificateFile) for item in items)
 
-    return [step for step in all_steps(context.capabilities) if step.number == 0 or has_certificate(step)]
+    steps = [step for step in all_steps(context.capabilities) if step.number == 0 or has_certificate(step)]
+    repository_host = context.inventory.repository_host
+    if repository_host and repository_host.name in context.scope.lost:
+        return [step if step in CORE_STEPS else _without_probes(step) for step in steps]
+    return steps
+
+
+def _without_probes(step: Step) -> Step:
+    """Return a step that installs the same, but does not wait until its services work."""
+
+    def stages(context: Context) -> Sequence[Stage]:
+        return [
+            replace(stage, items=tuple(item for item in stage.items if not isinstance(item.resource, Probe)))
+            for stage in step.stages(context)
+        ]
+
+    return replace(step, stages=stages)
 
 
 def _pgbouncer_resources(context: Context, kind: type[Resource]) -> tuple[Placed, ...]:
@@ -128,7 +144,7 @@ def _verifier_replicated_probe(context: Context) -> Probe:
     PgBouncer looks up the passwords of read-only clients on replicas, and one that lags would reject its login.
     """
     fact = RolesFact(context.superuser_login())
-    names = context.topology.serving_clients
+    names = [name for name in context.topology.serving_clients if name in context.scope]
 
     def read_state(facts: Facts) -> State:
         verifiers = {(facts.get(fact, name).get(POOLER_USER) or {}).get("verifier") for name in names}

@@ -17,7 +17,7 @@ from kbpg.cli.apply_run import ApplyRequest, ApplyRun
 from kbpg.cli.console import Console
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.gather import gather
+from kbpg.engine.gather import gather, make_cluster_runtime
 from kbpg.engine.model import Status
 from kbpg.engine.options import Options
 from kbpg.errors import NotConverged, Refused
@@ -25,7 +25,7 @@ from kbpg.hosts import rest
 from kbpg.hosts.host import Output
 from kbpg.operations import consensus_migration
 from kbpg.operations.consensus_migration import ConsensusMigrationPhase
-from kbpg.services.consensus_record import record_facts, with_store
+from kbpg.services.consensus_record import ConsensusRecord, record_facts, with_store
 from kbpg.services.etcd import EtcdFact
 from kbpg.services.external_etcd import ExternalEtcdFact
 from kbpg.services.layout import BRIDGE, PATRONI, RAFT_VOTER, host_paths
@@ -250,3 +250,15 @@ def test_migration_finishes_without_a_host_only_if_its_patroni_is_down(cluster, 
         cluster.apply_all("etcd")
     cluster.apply_all("etcd", limit=frozenset(cluster.hosts))
     assert (cluster.events, cluster.records()) == (["seed", "db-2", "db-1", "forget"], {("etcd", False)})
+
+
+def test_migration_finishes_before_an_empty_replacement_is_installed(cluster):
+    cluster.interrupt(ConsensusMigrationPhase.NEXT_NODE)
+    del cluster.hosts["db-3"]
+    for host in cluster.hosts.values():
+        host.files[f"{PATHS.patroni_dir}/tls/ca.crt"] = FakeFile(b"")
+    empty = with_docker(FakeHost("db-3"))
+    runtime = make_cluster_runtime(CONTEXT, {**cluster.hosts, "db-3": empty}, FakeHost())
+    consensus_migration.Migration(runtime, ConsensusRecord("raft", "etcd"), "etcd").run()
+    assert (cluster.events, cluster.records()) == (["seed", "db-2", "db-1", "forget"], {("etcd", False)})
+    assert not empty.journal

@@ -5,6 +5,7 @@ from unittest.mock import MagicMock
 
 import pytest
 from tests.fakes.failpoints import every_phase, killed_at
+from tests.fakes.small_cluster import context
 from tests.fakes.two_sites import TwoSites
 
 from kbpg.cluster.pooler_pause import PauseOptions
@@ -175,3 +176,21 @@ def test_no_data_is_moved_that_the_user_was_not_asked_about(sites):
     with pytest.raises(NotConverged):
         rejoin.rejoin(sites.first, sites.second, may_clone=False)
     rejoin._move_data_aside.assert_not_called()
+
+
+def test_a_rejoin_leaves_out_a_lost_host(monkeypatch):
+    for name in (
+        "check_source",
+        "_require_disk_space",
+        "_update_passwords",
+        "read_tablespace_locations",
+        "_move_data_aside",
+        "await_streaming",
+    ):
+        monkeypatch.setattr(rejoin, name, MagicMock())
+    remaining = ["db-2", "db-3"]
+    own = MagicMock(reports=lambda: remaining)
+    own.runtime.context = context().limited_to(remaining)
+    rejoin.rejoin(own, MagicMock(), may_clone=True)
+    assert [call.args[1] for call in rejoin._move_data_aside.mock_calls] == remaining
+    assert own.standby_patch.call_args.kwargs["cloning"] == "db-2"

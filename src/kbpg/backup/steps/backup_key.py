@@ -48,13 +48,16 @@ class SameBackupKey(Requirement):
 
     def __init__(self, context: Context) -> None:
         self._path = context.inventory.credentials_path
+        self._scope = context.scope
         self._key = context.credentials.external.get(BACKUP_KEY)
         self._there = SecretsFact(host_paths(context).base)
         self._state = BackupStateFact(host_paths(context).base)
         self.facts = (self._there, self._state)
 
     def problem(self, facts: Facts) -> list[str]:
-        """A key that cannot decrypt the repository may be replaced."""
+        """A key that cannot decrypt the repository may be replaced. A host that `--host` excludes may be down."""
+        if facts.here not in self._scope and facts.get_or_none(self._there) is None:
+            return []
         used, state = facts.get(self._there).get(BACKUP_KEY, self._key), facts.get_or_none(self._state)
         if used == self._key or (state is not None and OTHER_KEY in state.error):
             return []

@@ -27,8 +27,8 @@ def check_ca_replacement(snapshot: Snapshot) -> Iterable[Observation]:
             "{kbpg} credentials replace-ca finish",
         )
     elif stage:
-        reason = "was interrupted, or a site was down" if snapshot.inventory.site else "was interrupted"
-        yield Observation(CONTROLLER, f"the switch to the new CA {reason}")
+        absent = "a site" if snapshot.inventory.site else "a host"
+        yield Observation(CONTROLLER, f"the switch to the new CA was interrupted, or {absent} was down")
 
 
 CA_CHECKS = (

@@ -94,7 +94,7 @@ MIGRATION_CHECKS = (
         "consensus-migration",
         "the migration of the consensus store is due or unfinished",
         Severity.WARNING,
-        "until it has finished, kbpg refuses all other changes",
+        "until it has finished, kbpg refuses most other changes",
         "{kbpg} apply-all",
         check_migration,
         explained_by=(),

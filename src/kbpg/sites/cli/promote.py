@@ -9,11 +9,12 @@ import typer
 from kbpg.cdc.cluster.site_change import describe_slot_loss, describe_slot_resets, mark_slots_lost
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
+from kbpg.cli.options import IgnoreUnfinishedOption
 from kbpg.credentials.model import NODE_SECRETS
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
 from kbpg.inventory.topology import SiteRole
-from kbpg.needs import ANY_SITE, READ_FOR_DIAGNOSIS, Access, Effect, Needs, Situation
+from kbpg.needs import ANY_OUTAGE, ANY_SITE, READ_FOR_DIAGNOSIS, Access, Effect, Needs
 from kbpg.sites.cli.sessions import open_sites
 from kbpg.sites.operations import promotion, replay
 from kbpg.sites.operations.cluster import SiteCluster
@@ -21,8 +22,8 @@ from kbpg.wal import format_lsn
 
 PROMOTE_NEEDS = Needs(
     Access.OPERATE,
-    runs_despite={*ANY_SITE, Situation.UNREACHABLE_HOST, Situation.UPGRADE, Situation.PASSWORD_ROTATION},
-    effects={Effect.CHANGES_SITE_ROLE},
+    runs_despite=ANY_SITE | ANY_OUTAGE,
+    effects={Effect.RESTORES_PRIMARY, Effect.CHANGES_SITE_ROLE},
     secrets=NODE_SECRETS,
 )
 
@@ -36,9 +37,11 @@ def promote(
     accept_loss: Annotated[
         bool, typer.Option("--accept-loss", help="Promote although the WAL archive may have later commits.")
     ] = False,
+    ignore_unfinished: IgnoreUnfinishedOption = False,
 ) -> None:
     """Make this site the source, because the other is lost. Shows first which commits may be lost."""
     options: Options = ctx.obj
+    options.ignore_unfinished = ignore_unfinished
     with open_sites(options, "site promote", PROMOTE_NEEDS, READ_FOR_DIAGNOSIS) as (console, own, other):
         promotion.require_no_writes(other, own)
         if own.read_state().role == SiteRole.SOURCE:

@@ -6,6 +6,7 @@ import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
+from kbpg.cli.options import WithoutLostHostOption
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
@@ -15,9 +16,15 @@ from kbpg.sites.operations import rejoin as rejoining
 from kbpg.sites.operations.cluster import SiteCluster
 
 REJOIN_NEEDS = Needs(
-    Access.CONFIGURE, runs_despite={*ANY_SITE, Situation.UPGRADE}, effects={Effect.CHANGES_SITE_ROLE}
+    Access.CONFIGURE,
+    runs_despite={*ANY_SITE, Situation.UPGRADE},
+    effects={Effect.CHANGES_SITE_ROLE, Effect.LEAVES_OUT_LOST_HOSTS},
 )
-SOURCE_NEEDS = REJOIN_NEEDS.also_despite(Situation.UNREACHABLE_HOST, Situation.PASSWORD_ROTATION)
+SOURCE_NEEDS = Needs(
+    Access.CONFIGURE,
+    runs_despite={*REJOIN_NEEDS.runs_despite, Situation.UNREACHABLE_HOST, Situation.PASSWORD_ROTATION},
+    effects={Effect.CHANGES_SITE_ROLE},
+)
 """What a rejoin needs of the other site."""
 DISCARD_NEEDS = Needs(
     Access.CONFIGURE, runs_despite={*ANY_SITE, Situation.UPGRADE, Situation.UNUSABLE_PEER_FILE}
@@ -29,14 +36,19 @@ def _format_kept(kept: dict[str, list[str]]) -> list[Line]:
 
 
 @declares(REJOIN_NEEDS, SOURCE_NEEDS)
-def rejoin(ctx: typer.Context) -> None:
+def rejoin(ctx: typer.Context, without: WithoutLostHostOption = None) -> None:
     """Make this site the standby with a new clone. Its present data is kept until kbpg site discard.
 
     If interrupted, run it again.
     """
     options: Options = ctx.obj
+    options.without = tuple(without or ())
     with open_sites(options, "site rejoin", REJOIN_NEEDS, SOURCE_NEEDS) as (console, own, source):
         if clone := rejoining.needs_clone(own):
+            for name in own.runtime.context.db_names_outside_limit:
+                console.log_line(
+                    f"any data on {name} is not kept: it is rewound if it returns", Style.WARNING
+                )
             require_confirmation(
                 options, console, f"set the data of site {own.name} aside, and clone site {source.name}?"
             )
@@ -48,6 +60,8 @@ def rejoin(ctx: typer.Context) -> None:
         ]
         if kept:
             lines += [Line(f"kept until {own.command('site', 'discard')}:"), *_format_kept(kept)]
+        if lost := ", ".join(sorted(own.runtime.context.scope.lost)):
+            lines.append(Line(f"next: install {lost} with {own.command('apply-all')}", Style.HINT))
         console.report({"standby": own.name, "leader": leader, "kept": kept}, lines)
 
 

@@ -65,6 +65,7 @@ def rejoin(own: SiteCluster, source: SiteCluster, *, may_clone: bool) -> str:
     runtime, primary = own.runtime, check_source(own, source)
     progress = Progress(runtime.say)
     if may_clone and needs_clone(own):
+        first = _first_promotable(own)
         _require_ready(own)
         _require_disk_space(own, source, primary)
         _update_passwords(runtime)
@@ -72,27 +73,37 @@ def rejoin(own: SiteCluster, source: SiteCluster, *, may_clone: bool) -> str:
         stamp = own.read_state().rejoining or directory_timestamp()
         own.record(rejoining=stamp)
         tablespaces = read_tablespace_locations(source.runtime, primary)
-        for name in runtime.context.db_names:
+        for name in runtime.context.db_names_within_limit:
             progress.begin(SiteRejoinPhase.MOVE_DATA)
             _move_data_aside(runtime, name, stamp, tablespaces)
         progress.begin(SiteRejoinPhase.CLONE, source=source.name)
         cleared = dict.fromkeys(("rejoining", "superseded_by", "releasing", "expects"))
-        # During an upgrade, the first db host may belong to the other cluster
-        first = runtime.context.topology.promotable[0]
         own.patch(own.standby_patch(cloning=first, **cleared))
     progress.begin(SiteRejoinPhase.CONFIRM)
     leader = own.await_streaming()
     own.record(cloning=None)
-    for name in (each for each in runtime.context.db_names if each != leader):
+    for name in (each for each in runtime.context.db_names_within_limit if each != leader):
         await_streaming(runtime, name)
     return leader
+
+
+def _first_promotable(own: SiteCluster) -> str:
+    """The inventory's first db host may be lost or, during an upgrade, belong to the other cluster."""
+    context = own.runtime.context
+    for name in context.topology.promotable:
+        if name in context.scope:
+            return name
+    raise Refused(
+        f"site {own.name} has lost every node that could lead it",
+        hint=f"give up its data with {own.command('destroy', '--with-data')}, then run {own.command('apply-all')}",
+    )
 
 
 def _require_ready(own: SiteCluster) -> None:
     """A node that is left out would be rewound later, and lose the data that is to be kept."""
     own.require_not_paused()
     reports = own.reports()
-    for name in own.runtime.context.db_names:
+    for name in own.runtime.context.db_names_within_limit:
         if name not in reports:
             raise Refused(f"Patroni on {name} is not responding", hint=own.command("diagnose"))
     own.runtime.poll(TIMEOUT / 10).until(lambda: own.read_state().peer_writable)
@@ -109,7 +120,7 @@ def _require_disk_space(own: SiteCluster, source: SiteCluster, primary: str) -> 
 
     size, _ = used_and_free(source.runtime, primary)
     then = f"run this again; or give up this site's data: {own.command('destroy', '--with-data')}, then apply-all"
-    for name in own.runtime.context.db_names:
+    for name in own.runtime.context.db_names_within_limit:
         seen = ReplicaState(name, (primary,), leader_size=size, free=used_and_free(own.runtime, name)[1])
         require_disk_space(own.runtime, seen, keep=True, then=then, source=source.runtime)
 
@@ -121,7 +132,7 @@ def _update_passwords(runtime: Runtime) -> None:
     )
     if Run(runtime.context, runtime.hosts, runtime.controller, watched=False).apply([step]).has_failures:
         raise NotConverged("could not update Patroni's configuration files", hint="kbpg diagnose")
-    for name in runtime.context.db_names:
+    for name in runtime.context.db_names_within_limit:
         runtime.hosts[name].run(signal_container_command(PATRONI, "HUP"))
 
 
@@ -149,7 +160,7 @@ def _move_data_aside(runtime: Runtime, name: str, stamp: str, tablespaces: list[
 def list_kept_data(runtime: Runtime) -> dict[str, list[str]]:
     """Return the kept data directories by host, each after its kept tablespaces."""
     kept = {}
-    for name in runtime.context.db_names:
+    for name in runtime.context.db_names_within_limit:
         host, mount = runtime.hosts[name], host_paths(runtime.context).data_mount
         found = host.run(["find", mount, "-maxdepth", "1", "-name", f"pgdata{DIVERGED_SUFFIX}*", "-print0"])
         if directories := sorted(found.stdout.split("\0")[:-1]):
