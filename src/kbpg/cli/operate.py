@@ -29,6 +29,7 @@ from kbpg.cli.session_setup import (
     runtime_for_session,
 )
 from kbpg.cluster import pooler_reconnect
+from kbpg.cluster.disruption import require_nodes_return
 from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.switchover import SwitchoverResult
@@ -409,6 +410,10 @@ def switchover(
     ] = "",
     without: WithoutProxyOption = None,
     cut_transactions: CutTransactionsOption = False,
+    skip_verification: Annotated[
+        bool,
+        typer.Option("--skip-verification", help="Continue even if a node would not rejoin afterwards."),
+    ] = False,
 ) -> None:
     """Switch the primary role to a replica. PgBouncer clients wait and see no error.
 
@@ -426,6 +431,8 @@ def switchover(
         console.stop_spinner()
         console.log_line(f"{leaving} is the primary", Style.TITLE)
         console.log([Line(f"  {each.describe()}") for each in list_switchover_candidates(runtime, leaving)])
+        if not skip_verification:
+            require_nodes_return(runtime, leaving)
         confirm_switchover(options, console, runtime)
         console.show_spinner("switchover")
         done = hand_over(

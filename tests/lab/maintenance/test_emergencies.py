@@ -69,7 +69,7 @@ def test_the_next_run_rolls_back_the_broken_image_of_a_killed_one(cluster):
     with package_repository(cluster) as repository:
         broken = repository.publish_broken()
         cluster.interrupt("image-update.roll-back", *RUN)
-        assert cluster.kbpg("status").code != 0
+        assert cluster.json("status")["status"] == "degraded"
         with no_client_errors(cluster):
             cluster.interrupt("image-update.build", *RUN)  # it would now try the same image again
         assert broken not in {repository.installed_version(host) for host in DB}

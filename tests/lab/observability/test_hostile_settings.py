@@ -3,6 +3,7 @@
 import json
 import ssl
 import urllib.request
+from collections import Counter
 
 import pytest
 from tests.lab.backups import BackupCluster, until
@@ -76,8 +77,8 @@ def follow_remedies(cluster, name, severity):
     findings = json.loads(cluster.kbpg("diagnose", "--json").out)["findings"]
     chosen = [each for each in findings if (each["id"], each["severity"]) == (name, severity)]
     assert chosen, findings
-    for finding in chosen:
-        run_as_printed(finding)
+    for remedy, count in Counter(each["remedy"] for each in chosen).items():
+        run_as_printed({"remedy": remedy}, confirmations=count)
 
 
 def await_status(cluster, text):

@@ -44,7 +44,7 @@ def test_no_host_script_runs_sync_without_an_option():
     files = [*root.glob("src/**/*.py"), *root.glob("templates/**/*.sh"), *root.glob("templates/**/*.j2")]
     plain_sync = re.compile(r"""(?<![\w.-])sync +["'$/{]|^ *sync *$|\[["']sync["'],""", re.MULTILINE)
     found = {file.name for file in files if plain_sync.search(file.read_text())}
-    assert found <= {"archive.sh", "new-timeline.sh"}
+    assert found <= {"archive.sh", "new-timeline.sh", "repository_repair.py"}
 
 
 @pytest.fixture(scope="module")

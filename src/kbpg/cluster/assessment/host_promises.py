@@ -105,10 +105,9 @@ def _start_remedy(context: Context, probe: str, host: str, primary: str | None) 
         return f"{{kbpg}} apply-all --host {host}"
     if not context.inventory.has_failover:
         return "undo the change in the data directory while PostgreSQL is still running"
-    rebuild = f"{{kbpg}} reinit {host}"
-    if host == primary:
-        rebuild = f"{{kbpg}} switchover --skip-verification; {rebuild}"
-    return f"undo the change in the data directory, or run: {rebuild}"
+    commands = ["{kbpg} switchover --skip-verification"] if host == primary else []
+    commands.append(f"{{kbpg}} reinit --host {host}")
+    return f"undo the change in the data directory, or run: {'; '.join(commands)}"
 
 
 def _on_host(context: Context, name: str, command: str) -> str:

@@ -27,7 +27,7 @@ _TITLES = {
     Promise.WRITES: "cannot write to {subject}",
     Promise.FAILOVER: "{host} cannot open a {subject}",
     Promise.RESTART: "{subject} on {host} would not start again",
-    Promise.RESTORE: "{subject} cannot be restored",
+    Promise.RESTORE: "a restore would fail",
     Promise.RECORDING: "{subject} on {host} does not work",
 }
 _BROKEN_BY = {
