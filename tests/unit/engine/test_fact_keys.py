@@ -19,6 +19,7 @@ from kbpg.credentials.model import ExtraSecrets
 from kbpg.engine.facts import Fact
 from kbpg.hosts.sql import Login
 from kbpg.secret import Secret
+from kbpg.services.host_probes import RunProbesFact, StoredProbesFact
 
 HIDDEN = "hunter2"
 SECRET = Secret(HIDDEN)
@@ -33,6 +34,7 @@ VALUES: dict[str, tuple[Any, ...]] = {
     "tuple[str, ...]": (*((text,) for text in TEXTS), *itertools.permutations(TEXTS, 2)),
     "tuple[int, ...]": ((1,), (2,), (12,), (1, 2)),
     "tuple[Endpoint, ...]": ((("127.0.0.1", 1),),),
+    "tuple[Application, ...]": ((),),
     "tuple[Page, ...]": ((),),
     "ExtraSecrets": (ExtraSecrets(), ExtraSecrets(("a",))),
     "Condition | None": (None,),
@@ -63,18 +65,21 @@ LEFT_OUT = {
     "RaftFact": {"password", "former", "settling"},
     "RoomFact": {"mount"},
     "RowsFact": {"sql", "pooled", "live", "only_if"},
+    "WriteObstaclesFact": {"login"},
     "TrialFact": {"major"},
     "ValidPagesFact": {"pgdata", "pages"},
 }
 """The fields that are left out of a fact's name, because they follow from other fields or the inventory, or only
 control how it is queried.
 """
+SAME_FACTS = (RunProbesFact, StoredProbesFact)
+"""Two ways to read a `ProbesFact`."""
 
 
 def classes(base: type[Any] = Fact) -> Iterator[type[Any]]:
     """Yield all of kbpg's fact classes."""
     for each in base.__subclasses__():
-        if each.__module__.startswith("kbpg.") and not inspect.isabstract(each):
+        if each.__module__.startswith("kbpg.") and not inspect.isabstract(each) and each not in SAME_FACTS:
             yield each
         yield from classes(each)
 

@@ -20,6 +20,9 @@ from kbpg.cluster.disruption import require_nodes_return, require_remaining_node
 from kbpg.engine.facts import ConnectTimeout, LoginRejected, NotKnown
 from kbpg.engine.model import Impact, Runtime
 from kbpg.errors import Refused
+from kbpg.health.check import Check, Observation
+from kbpg.health.checks.promises import CHECKS
+from kbpg.health.diagnose import run_checks
 from kbpg.health.finding import Severity
 from kbpg.health.promise_queries import MAX_OTHER_DATABASES, diagnosis_probes, status_probes
 from kbpg.hosts.host import Output
@@ -188,3 +191,11 @@ def test_a_stored_result_ends_with_its_age_or_a_change_of_its_files(tmp_path):
     for change in ({"max_age": 1}, {"inputs": (str(tmp_path),)}, {"inputs": (str(tmp_path / "removed"),)}):
         with pytest.raises(NotKnown):
             read(replace(fact, **change))
+
+
+def test_a_notice_does_not_hide_a_broken_promise(scenario):
+    damage_repository(scenario, LAST_SEGMENT)
+    notice = Check(
+        "backup-gap", "an old gap", Severity.NOTICE, "", "", lambda _: [Observation("cluster", "")]
+    )
+    assert not run_checks(scenario.snapshot(), [notice, *CHECKS]).healthy
