@@ -18,8 +18,9 @@ from kbpg.services.layout import OWNER, PATRONI
 
 CONNECT_TIMEOUT = 5
 """Seconds psql waits for each proxy."""
-NO_UTILITY_TRACKING = "-c pg_stat_statements.track_utility=off"
-"""libpq options for the superuser: a typed statement may set a password, which members of pg_monitor could read."""
+SUPERUSER_OPTIONS = "-c pg_stat_statements.track_utility=off -c role=none"
+"""A typed statement may set a password, which members of pg_monitor could read. Another default role would lack the
+privileges for the remedies that kbpg prints."""
 _DOCKER_EXEC = ("docker", "exec", "--interactive")
 _WRITE_PASSWORD_FILE_SCRIPT = """\
 umask 077
@@ -42,9 +43,9 @@ def superuser_psql_command(context: Context, words: Sequence[str], *, terminal: 
         "PGDATABASE": context.inventory.cluster.database,
         "PGPORT": str(context.inventory.ports.postgresql),
     }
-    # Other arguments may change the connection: only a superuser may set this option, and PgBouncer rejects it
+    # Other arguments may change the connection: only a superuser may set these, and PgBouncer rejects them
     if all(word == "--command" for word in words[::2]):
-        settings["PGOPTIONS"] = NO_UTILITY_TRACKING
+        settings["PGOPTIONS"] = SUPERUSER_OPTIONS
     return [*_docker_exec_prefix(settings, terminal), "psql", *words]
 
 

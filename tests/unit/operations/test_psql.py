@@ -30,7 +30,7 @@ def test_superuser_connects_over_the_socket_without_a_password() -> None:
 
 def test_utility_tracking_is_off_unless_psql_may_connect_elsewhere() -> None:
     """PgBouncer rejects an unknown option, and PostgreSQL rejects this one for anyone but a superuser."""
-    options = f"PGOPTIONS={attach.NO_UTILITY_TRACKING}"
+    options = f"PGOPTIONS={attach.SUPERUSER_OPTIONS}"
     assert options in attach.superuser_psql_command(CONTEXT, [], terminal="xterm")
     assert options in attach.superuser_psql_command(
         CONTEXT, ["--command", r"\password kb_app"], terminal="xterm"
