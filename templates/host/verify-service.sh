@@ -3,6 +3,7 @@
 # Runs in the service's container. services/host_probes.py parses the output.
 service=$1
 shift
+outdated="the container was not set up by this kbpg release"
 
 # The arguments are the probe, its outcome, and why
 finish() {
@@ -15,6 +16,7 @@ require() {
 }
 
 # The files that the container's command names. `sh -n` accepts an empty script.
+# shellcheck disable=SC2317 # `require` calls it
 check_command_files() {
     grep -aoE "/etc/$service/[A-Za-z0-9_./-]+" /proc/1/cmdline | sort -u | while read -r file; do
         [ -r "$file" ] && [ -s "$file" ] || { echo "$file is missing, empty or unreadable"; exit 1; }
@@ -27,8 +29,6 @@ check_command_files() {
 }
 
 check_patroni() {
-    outdated="an earlier kbpg has set up this node: run kbpg apply-all"
-    grep -qaF node.zip /proc/1/cmdline || finish configuration unknown "$outdated"
     # An empty file is a valid Python program
     require test -s /etc/patroni/node.zip
     { errors=$(python3 /etc/patroni/node.zip verify /etc/patroni "$@" 2>&1 >&3); } 3>&1 && exit 0
@@ -67,6 +67,7 @@ check_etcd() {
     done
 }
 
+grep -qaE 'node\.zip|supervise\.sh|processes\.sh|/etc/etcd/' /proc/1/cmdline || finish configuration unknown "$outdated"
 [ "$service" = patroni ] || require check_command_files
 case $service in
     patroni) check_patroni "$@" ;;

@@ -29,7 +29,7 @@ from kbpg.cli.session_setup import (
     runtime_for_session,
 )
 from kbpg.cluster import pooler_reconnect
-from kbpg.cluster.disruption import require_nodes_return
+from kbpg.cluster.disruption import require_node_returns
 from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.switchover import SwitchoverResult
@@ -432,7 +432,7 @@ def switchover(
         console.log_line(f"{leaving} is the primary", Style.TITLE)
         console.log([Line(f"  {each.describe()}") for each in list_switchover_candidates(runtime, leaving)])
         if not skip_verification:
-            require_nodes_return(runtime, leaving)
+            require_node_returns(runtime, leaving)
         confirm_switchover(options, console, runtime)
         console.show_spinner("switchover")
         done = hand_over(

@@ -17,11 +17,11 @@ from kbpg.services.patroni import NodeFact
 PROXY_SERVICES = (HAPROXY, PGBOUNCER)
 
 
-def require_nodes_return(runtime: Runtime, *hosts: str) -> None:
-    """Raise `Refused` unless these nodes would start and stream again, and all could follow a new primary."""
+def require_node_returns(runtime: Runtime, host: str, *, ignored_probe: str | None = None) -> None:
+    """Raise `Refused` unless the node would start and stream again, and all could follow a new primary."""
     services = list_services(runtime.context)
-    stopping = [each for each in services if each.host in hosts and each.container not in PROXY_SERVICES]
-    _refuse(runtime, ", ".join(hosts), find_failures(runtime, stopping))
+    stopping = [each for each in services if each.host == host and each.container not in PROXY_SERVICES]
+    _refuse(runtime, host, [each for each in find_failures(runtime, stopping) if each.probe != ignored_probe])
 
 
 def require_proxy_returns(runtime: Runtime, host: str) -> None:
@@ -67,10 +67,10 @@ def find_failures(runtime: Runtime, stopping: Collection[Service]) -> list[Verif
     return failures
 
 
-def _refuse(runtime: Runtime, hosts: str, failures: list[Verification]) -> None:
+def _refuse(runtime: Runtime, host: str, failures: list[Verification]) -> None:
     if failures:
         raise Refused(
-            f"the cluster would not recover from stopping {hosts}",
+            f"the cluster would not recover from stopping {host}",
             detail=[str(describe_failure(each)) for each in failures],
             hint=f"{format_kbpg_command(runtime.context.inventory.path, 'diagnose')} shows the fix",
         )

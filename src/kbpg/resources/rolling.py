@@ -7,10 +7,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from kbpg.cluster.assessment.host_promises import PARAMETERS_PROBE
 from kbpg.cluster.assessment.problem import Blocks
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import assess
-from kbpg.cluster.disruption import require_nodes_return
+from kbpg.cluster.disruption import require_node_returns
 from kbpg.cluster.node_progress import NodeProgress, poll_while_advancing
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions
 from kbpg.cluster.restart import REJOIN_TIMEOUT, await_rewind, restart_postgresql
@@ -106,7 +107,7 @@ class OneNodeAtATime:
             await_rewind(runtime, runtime.place)
 
     def _verify_promises(self, runtime: Runtime) -> None:
-        require_nodes_return(runtime, runtime.place)
+        require_node_returns(runtime, runtime.place)
 
     def _require_safe_restart(self, runtime: Runtime) -> None:
         """Wait for as long as all blockers may resolve by themselves. Raises `NotConverged`."""
@@ -257,6 +258,10 @@ class RestartOrder(OneNodeAtATime):
         if (status := runtime.facts.get_or_none(self._node)) and status.is_running:
             require_startable(runtime, [runtime.place], {})
         super().before_change(runtime, impact)
+
+    def _verify_promises(self, runtime: Runtime) -> None:
+        """A refusal would leave new parameters pending on all nodes, whereas a failed start rolls them back."""
+        require_node_returns(runtime, runtime.place, ignored_probe=PARAMETERS_PROBE if self._config else None)
 
     def _roll_back(self, runtime: Runtime, previous: Mapping[str, Any] | None = None) -> list[str]:
         return super()._roll_back(runtime, self._config.replaced if self._config else previous)

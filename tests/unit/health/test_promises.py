@@ -16,7 +16,7 @@ from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import ClusterVerdict, assess
 from kbpg.cluster.assessment.verifications import summarize_promises
 from kbpg.cluster.assessment.write_promise import WritableSessionFact, WriteObstaclesFact, pooled_sessions
-from kbpg.cluster.disruption import require_nodes_return, require_remaining_nodes_connect
+from kbpg.cluster.disruption import require_node_returns, require_remaining_nodes_connect
 from kbpg.engine.facts import ConnectTimeout, LoginRejected, NotKnown
 from kbpg.engine.model import Impact, Runtime
 from kbpg.errors import Refused
@@ -26,7 +26,8 @@ from kbpg.health.diagnose import run_checks
 from kbpg.health.finding import Severity
 from kbpg.health.promise_queries import MAX_OTHER_DATABASES, diagnosis_probes, status_probes
 from kbpg.hosts.host import Output
-from kbpg.resources.rolling import OneNodeAtATime
+from kbpg.resources.patroni import DynamicConfig
+from kbpg.resources.rolling import OneNodeAtATime, RestartOrder
 from kbpg.services.host_probes import ProbeResult, ProbesFact, StoredProbesFact
 
 NODE = ProbesFact("patroni")
@@ -102,7 +103,7 @@ def test_a_probe_without_a_valid_result_is_unknown(scenario, results):
     assert outcome(scenario, Promise.RESTART) is outcome(scenario, Promise.FAILOVER) is Outcome.UNKNOWN
     assert scenario.diagnose().unknown == 2
     messages = []
-    require_nodes_return(runtime(scenario, messages.append), "db-2")
+    require_node_returns(runtime(scenario, messages.append), "db-2")
     assert messages[0].startswith("not verified: patroni on db-2")
 
 
@@ -142,7 +143,17 @@ def test_a_disruption_is_refused_only_for_what_it_relies_on(scenario, failure, r
                     runtime(scenario).for_place(host), Impact.RESTART
                 )
         else:
-            require_nodes_return(runtime(scenario), host)
+            require_node_returns(runtime(scenario), host)
+
+
+def test_new_parameters_reach_the_start_whose_failure_rolls_them_back(scenario):
+    fail_probe(scenario, "db-2", "parameters")
+    there = runtime(scenario).for_place("db-2")
+    RestartOrder(scenario.context, config=DynamicConfig(scenario.context)).before_change(
+        there, Impact.RESTART
+    )
+    with pytest.raises(Refused):
+        RestartOrder(scenario.context).before_change(there, Impact.RESTART)
 
 
 def test_a_broken_node_may_be_restarted_or_removed(scenario):
@@ -152,7 +163,7 @@ def test_a_broken_node_may_be_restarted_or_removed(scenario):
     with pytest.raises(Refused):
         require_remaining_nodes_connect(runtime(scenario), "db-1", ["db-2", "db-3"])
     scenario.lost("db-2")
-    require_nodes_return(runtime(scenario), "db-2")
+    require_node_returns(runtime(scenario), "db-2")
 
 
 def test_status_repeats_only_what_has_no_stored_success_and_nothing_during_an_outage(scenario):

@@ -20,7 +20,8 @@ from kbpg.services.host_probes import (
 )
 from kbpg.services.layout import ETCD, OWNER, PATRONI, host_paths
 
-NODE_PROBES = ("configuration", "permissions", "data", "parameters")
+PARAMETERS_PROBE = "parameters"
+NODE_PROBES = ("configuration", "permissions", "data", PARAMETERS_PROBE)
 CONNECTION_PROBES = ("replication", "rewind", "Patroni")
 
 
@@ -48,7 +49,14 @@ class Service:
         start = self._start_result(found, why_missing)
         remedy = _start_remedy(context, start.probe, self.host, primary)
         yield Verification(
-            Promise.RESTART, self.host, self.container, _outcome(start), found.age, start.detail, remedy
+            Promise.RESTART,
+            self.host,
+            self.container,
+            _outcome(start),
+            found.age,
+            start.detail,
+            remedy,
+            probe=start.probe,
         )
         for peer in self._peers(context):
             for probe in CONNECTION_PROBES:
@@ -101,7 +109,7 @@ def _start_remedy(context: Context, probe: str, host: str, primary: str | None) 
         data = shlex.quote(f"{paths.etcd_data_dir}/data")
         set_aside = _on_host(context, host, f"docker rm -f {ETCD}; mv -T {data} {data}.before-$(date +%s)")
         return f"on one host at a time, run: {set_aside}; {{kbpg}} apply-all"
-    if probe not in ("data", "parameters"):
+    if probe not in ("data", PARAMETERS_PROBE):
         return f"{{kbpg}} apply-all --host {host}"
     if not context.inventory.has_failover:
         return "undo the change in the data directory while PostgreSQL is still running"

@@ -39,3 +39,5 @@ class Verification:
     detail: str = ""
     remedy: str = ""
     peer: str = ""
+    probe: str = ""
+    """Which of a service's probes has decided the outcome."""

@@ -13,7 +13,7 @@ from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import assess
 from kbpg.cluster.cache_warming import warm_caches
 from kbpg.cluster.combined_sites import combine_sites
-from kbpg.cluster.disruption import require_nodes_return
+from kbpg.cluster.disruption import require_node_returns
 from kbpg.cluster.patroni_change import request_patroni_change, require_quorum
 from kbpg.cluster.pooler_pause import PauseOptions, pause_clients, pause_time_limit
 from kbpg.cluster.replicas import SERVERS, describe_missing_in_haproxy
@@ -170,8 +170,8 @@ def _require_ready(old: SiteCluster, new: SiteCluster, both: Runtime) -> str:
     for name in context.topology.voters:
         if missing := describe_missing_in_haproxy(both.context, facts, name):
             raise Refused(f"{name} cannot take over: {missing}", hint="run kbpg apply-all at both sites")
-    require_nodes_return(old.runtime, primary)
-    require_nodes_return(new.runtime, leader)
+    require_node_returns(old.runtime, primary)
+    require_node_returns(new.runtime, leader)
     await_rewinds(old.runtime, primary)
     _require_fast_link(old, new, primary)
     return primary
