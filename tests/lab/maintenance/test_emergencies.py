@@ -68,7 +68,15 @@ def test_the_next_run_rolls_back_the_broken_image_of_a_killed_one(cluster):
     schedule(cluster, "certificates", "images")
     with package_repository(cluster) as repository:
         broken = repository.publish_broken()
-        cluster.interrupt("image-update.roll-back", *RUN)
+        version = f"docker exec patroni dpkg-query --show {repository.PACKAGE} || true"
+        with killed_on_exit(cluster.start(*RUN)):
+            cluster.until(
+                lambda: any(broken in each for each in cluster.everywhere(version, DB).values()),
+                600,
+                "a node runs the broken image",
+                interval=1,
+            )
+        cluster.everywhere("flock --timeout 55 /run/kbpg.commands.lock true")
         assert cluster.json("status")["status"] == "degraded"
         with no_client_errors(cluster):
             cluster.interrupt("image-update.build", *RUN)  # it would now try the same image again
