@@ -7,6 +7,7 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from kbpg.engine.capability import Capabilities
+from kbpg.hosts.host import format_ssh_command
 from kbpg.hosts.sql import Login
 from kbpg.hosts.trust import TlsState
 from kbpg.inventory.topology import Topology
@@ -114,6 +115,11 @@ class Context:
         return self.make_login(
             self.credentials.app_user, "app_password", self.inventory.cluster.database, port
         )
+
+    def ssh_command(self, name: str, command: str) -> str:
+        """Return the command line with which the user runs `command` as root on a host."""
+        host = self.inventory.host(name)
+        return format_ssh_command(name, str(host.address), self.inventory.ssh_settings_for(host), command)
 
     @property
     def hosts(self) -> list[Host]:

@@ -24,7 +24,7 @@ from kbpg.health.queries import (
 )
 from kbpg.health.slowness import Slowness, find_slow_hosts
 from kbpg.health.status_hooks import complete_assessment
-from kbpg.hosts.host import Reader, format_ssh_command
+from kbpg.hosts.host import Reader
 from kbpg.inventory.hosts import Host
 from kbpg.local import DEFAULT_INVENTORY
 from kbpg.services.docker import ContainersFact
@@ -121,8 +121,7 @@ class Snapshot:
         `words` are additional arguments and are shell-quoted.
         """
         command = f"{command} {shlex.join(words)}" if words else command
-        host = self.inventory.host(name)
-        return format_ssh_command(name, str(host.address), self.inventory.ssh_settings_for(host), command)
+        return self.context.ssh_command(name, command)
 
     # --- Query results ---
 

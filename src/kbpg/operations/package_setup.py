@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from kbpg.engine.model import Runtime
 from kbpg.errors import CommandFailed, HostError
-from kbpg.hosts.host import Writer, format_ssh_command
+from kbpg.hosts.host import Writer
 from kbpg.resources import system
 
 _LIST_STATES = r"""
@@ -55,6 +55,4 @@ def _repair_command(runtime: Runtime, names: Sequence[str]) -> str:
         "dpkg --force-confold --configure -a; apt-get update; "
         f"apt-get -yf -o DPkg::Options::=--force-confold --no-remove --only-upgrade install {' '.join(names)}"
     )
-    inventory = runtime.context.inventory
-    host = inventory.host(runtime.place)
-    return format_ssh_command(host.name, host.address, inventory.ssh_settings_for(host), script)
+    return runtime.context.ssh_command(runtime.place, script)

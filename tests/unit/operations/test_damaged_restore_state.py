@@ -9,7 +9,6 @@ from types import SimpleNamespace
 import pytest
 from tests.fakes.small_cluster import DATABASES, context
 
-from kbpg.backup.services import restore_state
 from kbpg.backup.services.restore_state import Cutover, cutovers_by_host, find_unfinished_restore
 from kbpg.errors import Refused
 from kbpg.services.state_file import StateFile
@@ -41,7 +40,7 @@ def test_the_hint_repairs_the_state(tmp_path, monkeypatch, texts, expected):
         return find_unfinished_restore(cutovers_by_host(context(), SimpleNamespace(get=read), DATABASES))
 
     monkeypatch.setattr(StateFile, "path", lambda file, _: file.name)
-    monkeypatch.setattr(restore_state, "format_ssh_command", in_directory)
+    monkeypatch.setattr("kbpg.engine.context.format_ssh_command", in_directory)
     for name, text in zip(DATABASES, texts, strict=True):
         (tmp_path / name).mkdir()
         if text is not None:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from kbpg.agent.codec import from_json
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.errors import Refused
-from kbpg.hosts.host import format_ssh_command
 from kbpg.phases import Begins, Phase, RecordedProgress
 from kbpg.services.state_file import RESTORE_STATE
 
@@ -101,9 +100,7 @@ def _damaged_state_error(
     context: Context, damaged: list[str], intact: dict[str, Cutover | None]
 ) -> DamagedRestoreState:
     def on_host(name: str, *argv: str) -> str:
-        host = context.inventory.host(name)
-        settings = context.inventory.ssh_settings_for(host)
-        return format_ssh_command(name, str(host.address), settings, shlex.join(argv))
+        return context.ssh_command(name, shlex.join(argv))
 
     path = RESTORE_STATE.path(context)
     if change := find_unfinished_restore(intact):

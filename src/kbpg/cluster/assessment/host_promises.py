@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from kbpg.cluster.assessment.promises import Outcome, Promise, Verification
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.hosts.host import format_ssh_command
 from kbpg.services.host_probes import (
     ProbeResult,
     ProbeResults,
@@ -104,10 +103,10 @@ def _start_remedy(context: Context, probe: str, host: str, primary: str | None) 
     paths = host_paths(context)
     if directory := {"permissions": paths.pgdata, "store permissions": paths.etcd_data_dir}.get(probe):
         quoted = shlex.quote(directory)
-        return _on_host(context, host, f"chown -R -h {OWNER} {quoted} && chmod -R u+rwX {quoted}")
+        return context.ssh_command(host, f"chown -R -h {OWNER} {quoted} && chmod -R u+rwX {quoted}")
     if probe == "store":
         data = shlex.quote(f"{paths.etcd_data_dir}/data")
-        set_aside = _on_host(context, host, f"docker rm -f {ETCD}; mv -T {data} {data}.before-$(date +%s)")
+        set_aside = context.ssh_command(host, f"docker rm -f {ETCD}; mv -T {data} {data}.before-$(date +%s)")
         return f"on one host at a time, run: {set_aside}; {{kbpg}} apply-all"
     if probe not in ("data", PARAMETERS_PROBE):
         return f"{{kbpg}} apply-all --host {host}"
@@ -116,8 +115,3 @@ def _start_remedy(context: Context, probe: str, host: str, primary: str | None) 
     commands = ["{kbpg} switchover --skip-verification"] if host == primary else []
     commands.append(f"{{kbpg}} reinit --host {host}")
     return f"undo the change in the data directory, or run: {'; '.join(commands)}"
-
-
-def _on_host(context: Context, name: str, command: str) -> str:
-    host = context.inventory.host(name)
-    return format_ssh_command(name, str(host.address), context.inventory.ssh_settings_for(host), command)
