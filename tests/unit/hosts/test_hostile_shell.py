@@ -21,7 +21,7 @@ import pytest
 from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 from psycopg import pq
-from tests.fakes import hostile
+from tests.fakes import hostile, small_cluster
 from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.cluster.replicas import RoomFact
@@ -339,24 +339,8 @@ def test_password_remedy_quotes_the_role_name(place: Path, name: str) -> None:
 @settings(max_examples=100)
 @given(hostile.anything)
 def test_a_container_with_any_name_is_stopped_by_that_name(place: Path, name: str) -> None:
-    seen = SimpleNamespace(
-        inventory=SimpleNamespace(
-            host=lambda each: SimpleNamespace(address="db-1"),
-            ssh_settings_for=lambda host: SimpleNamespace(
-                host=None,
-                port=22,
-                user="root",
-                key=None,
-                jump=None,
-                known_hosts=None,
-                connect_timeout=1.0,
-                sudo=False,
-                fingerprints=(),
-                jump_fingerprints=(),
-            ),
-        )
-    )
-    line = Snapshot.format_ssh_command(cast(Snapshot, seen), "db-1", "docker stop", name)
+    seen = SimpleNamespace(context=small_cluster.context())
+    line = Snapshot.format_ssh_command(cast(Snapshot, seen), seen.context.db_names[0], "docker stop", name)
     (call,) = calls(line, place)
     assert calls(call[-1], place) == [["docker", "stop", name]]
 
