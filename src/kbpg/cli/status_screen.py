@@ -98,6 +98,10 @@ def status_to_json(status: ClusterStatus) -> dict[str, Any]:
 def _format_headline(status: ClusterStatus) -> str:
     text = f"{status.health.verdict}: {status.health.summary}"
     titles = [problem.title for problem in status.health.listed_problems]
+    promises = summarize_promises(status.health)
+    unknown = sum(each.outcome is Outcome.UNKNOWN for each in promises.values())
+    if unknown and status.health.verdict is ClusterVerdict.HEALTHY:
+        text += f"; {unknown} of {len(promises)} promises not verified"
     for count in range(len(titles), 0, -1):
         more = f" and {len(titles) - count} more" if count < len(titles) else ""
         whole = f"{text}; {'; '.join(titles[:count])}{more}"
