@@ -36,6 +36,6 @@ def test_no_commit_is_lost_in_a_short_soak(cluster):
     assert not (cluster.directory / ".kbpg" / "drill.json").exists()
 
 
-def test_the_soak_continues_with_a_new_ca(cluster):
-    result = cluster.json(*soak_command(cluster, {"ca-replacement"}))
-    assert [each["outcome"] for each in (*result["events"], *result["restores"])] == ["ok", "ok"]
+def test_the_soak_continues_with_a_new_ca_and_restored_info_files(cluster):
+    result = cluster.json(*soak_command(cluster, {"ca-replacement", "info-file-loss"}, 2))
+    assert [each["outcome"] for each in (*result["events"], *result["restores"])] == ["ok"] * 3

@@ -69,6 +69,9 @@ class Cluster:
                     self.applied.append((inventory.consensus, len(inventory.db)))
                 case ("--inventory", _, "maintenance", *_):
                     return {"run": {"changes": [f"{name}: rebooted" for name in self.context.db_names]}}
+                case ("status",):
+                    outcome = "failed" if self.defect == "promise" else "ok"
+                    return {"promises": {"failover": {"outcome": outcome, "detail": "wrong password"}}}
                 case ("apply-all",):
                     self.applied.append("original")
                 case ("restore", "discard"):
@@ -157,6 +160,7 @@ def cluster(monkeypatch, tmp_path):
         "drills.soak.clients.connect_through_proxies": lambda *_: nullcontext(fake),
         "drills.soak.clients.PAUSE": 0.005,
         "drills.soak.checks.UPLOAD_TIMEOUT": 0,
+        "drills.soak.cluster.RECOVERY_TIMEOUT": 0,
         "operations.password_verification.verify_passwords": fake.prove,
     }.items():
         monkeypatch.setattr(f"kbpg.{name}", value)
@@ -200,6 +204,7 @@ def test_accepting_outdated_files_fails_the_test(cluster, capsys, tmp_path):
     [
         ("short", "lost rows: 1,"),
         ("undo", "extra rows"),
+        ("promise", "failover: wrong password"),
         ("gap", "lacks WAL segments A to B"),
         ("password", "the old password is still accepted"),
         ("disconnection", "idle (direct): disconnection (1 of 1 runs): EOF"),

@@ -13,7 +13,7 @@ from kbpg.drills.undo import BOOT_TIMEOUT, UndoStep
 from kbpg.hosts.host import BackgroundProcess, Writer
 from kbpg.inventory.model import Inventory
 from kbpg.local import detached_script
-from kbpg.services.layout import repository_server_name
+from kbpg.services.layout import repository_path, repository_server_name
 
 REACH_REPOSITORY, START_REPOSITORY = "reach-repository", "start-repository"
 """Types of undo step."""
@@ -63,6 +63,24 @@ def _needs_server(inventory: Inventory, lab: bool) -> str:
     return "" if repository_ports(inventory) else "the repository is a directory, which has no server to stop"
 
 
+def _lose_info_files(soak: Soak, random: Random) -> str:
+    """Delete an info file and its copy, which `backup repair` must restore from the db hosts."""
+    context = soak.ground.context
+    server = next(host for host in context.hosts if host == context.inventory.repository_host)
+    kind = random.choice(("archive", "backup"))
+    erase = ["sh", "-c", 'rm "$1/$2"/*/"$2".info*', "kbpg-drill", repository_path(context), kind]
+    soak.ground.links.call_on_host(server.name, lambda host: host.run(erase))
+    soak.kbpg("backup", "repair")
+    checks.check_recovery_window(soak)
+    return f"{kind}.info"
+
+
+def _needs_own_repository_in_a_lab(inventory: Inventory, lab: bool) -> str:
+    if not inventory.repository_host:
+        return "no repository is on a host of the cluster"
+    return "" if lab else "an interruption would leave the repository unusable"
+
+
 def _backup(soak: Soak, random: Random) -> str:
     return str(soak.kbpg("backup", *(["--full"] if random.random() < 0.25 else []))["backup"])
 
@@ -104,6 +122,9 @@ EVENTS = (
     Event("repository-down", _stop_repository, unavailable=_needs_server, before="password-rotation"),
     Event("repository-up", _start_repository, unavailable=_needs_server, before="password-rotation"),
     Event("backup", _backup, count=2, needs_repository=True, before="password-rotation"),
+    Event.without_faults(
+        "info-file-loss", _lose_info_files, _needs_own_repository_in_a_lab, before="consensus-migration"
+    ),
     Event.without_faults("restore", _restore, before="consensus-migration"),
     Event.without_faults("undo", _undo_restore, before="consensus-migration"),
 )

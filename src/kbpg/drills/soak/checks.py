@@ -1,4 +1,4 @@
-"""What the soak test verifies: rows, passwords and the recovery window. Each check raises `KbpgError`."""
+"""What the soak test verifies: rows, passwords, promises and the recovery window. Each check raises `KbpgError`."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 
 from psycopg.sql import SQL, Identifier
 
+from kbpg.cluster.assessment.promises import Outcome
 from kbpg.credentials.rotation import ROTATABLE_PASSWORDS
 from kbpg.drills.soak import cluster
 from kbpg.drills.soak.ledger import format_timestamp
@@ -71,6 +72,16 @@ def check_passwords(soak: Soak, restored_to: float) -> None:
         raise KbpgError(
             "the current passwords are not in effect after the cutover", detail=error.detail
         ) from error
+
+
+def check_promises(soak: Soak) -> None:
+    """A promise that a fault has broken must hold again without a repair."""
+    for _ in Poll(cluster.RECOVERY_TIMEOUT, LIST_INTERVAL):
+        promises = soak.kbpg("status")["promises"].items()
+        broken = [f"{name}: {each['detail']}" for name, each in promises if each["outcome"] == Outcome.FAILED]
+        if not broken:
+            return
+    raise KbpgError(f"a promise is still broken after {cluster.RECOVERY_TIMEOUT:g} s", detail=broken)
 
 
 def check_recovery_window(soak: Soak) -> None:

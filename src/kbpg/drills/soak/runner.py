@@ -147,6 +147,7 @@ class Runner:
             hooks.after_soak(soak)
         soak.clients.stop()
         checks.check_recovery_window(soak)
+        checks.check_promises(soak)
         soak.ground.say(f"healthy and no gap in the recovery window after {self._elapsed(began):.1f} s")
         for target in islice(self._recovery_targets(), self._plan.restores):
             with self._record_step(self._result.restores, "verify") as record:
