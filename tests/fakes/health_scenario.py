@@ -14,7 +14,7 @@ from tests.fakes.certificates import placeholders
 from tests.fakes.fake_docker import listed
 from tests.fakes.probe_results import passed_probes
 
-from kbpg.backup.agent.messages import BACKUPS, LAST_SEGMENT, Verdict
+from kbpg.backup.agent.verdict import BACKUPS, LAST_SEGMENT, Verdict
 from kbpg.backup.health.queries import RepositorySpaceFact
 from kbpg.backup.resources.repository import StanzasFact
 from kbpg.backup.resources.repository_order import Uploads, UploadsFact

@@ -13,10 +13,11 @@ from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent import backups, cluster, host, info_files, restoring, verification
 from kbpg.backup.agent.cluster import LocalStatus
 from kbpg.backup.agent.file_checks import SAMPLE
-from kbpg.backup.agent.messages import BACKUPS, LatestCommit, RestoreCopy, RestoreGoal
+from kbpg.backup.agent.messages import LatestCommit, RestoreCopy, RestoreGoal
 from kbpg.backup.agent.planner import Target
 from kbpg.backup.agent.repository import ArchivedFile, PgBackRestError, Repo
 from kbpg.backup.agent.spool import Spool
+from kbpg.backup.agent.verdict import BACKUPS
 from kbpg.backup.agent.verifier import INTERVALS, Verifier
 
 REPO = Repo(1, STANZA)

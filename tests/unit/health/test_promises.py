@@ -9,7 +9,7 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.health_scenario import INVENTORY, Scenario, context
 
-from kbpg.backup.agent.messages import BACKUPS, LAST_SEGMENT, Verdict
+from kbpg.backup.agent.verdict import BACKUPS, LAST_SEGMENT, Verdict
 from kbpg.backup.services.backup_state import BackupStateFact
 from kbpg.cluster.assessment.promises import Outcome, Promise
 from kbpg.cluster.assessment.queries import AssessmentQueries

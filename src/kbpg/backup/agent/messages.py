@@ -6,13 +6,13 @@ keep their names, and a new field needs a default. templates/host/cutover-guard.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
 from kbpg.agent.protocol import Reply, Request
-from kbpg.backup.agent.catalog import SeenBackup
 from kbpg.backup.agent.planner import RecoveryPlan, Target
+from kbpg.backup.agent.verdict import Verdict
 
 LONG_TIMEOUT = 7 * 86400.0
 """Seconds for a command whose duration depends on the size of the data."""
@@ -21,8 +21,6 @@ RUNNING = "running"
 DONE = "done"
 FAILED = "failed"
 INTERRUPTED = "interrupted"
-BACKUPS = "backups"
-LAST_SEGMENT = "last-segment"
 NO_BACKUP_YET = "there is no backup yet"
 InfoKind = Literal["archive", "backup"]
 
@@ -109,31 +107,6 @@ class RunJob(BackupRequest[None]):
 
 
 # --- Backups and the archive ---
-
-
-@dataclass(frozen=True)
-class Verdict:
-    """The result of verifying a repository's `BACKUPS` or its `LAST_SEGMENT`, at a Unix `time`.
-
-    `problem` is why that failed, and `obstacle` why it could not run. `incomplete` has the problem of each backup
-    with damaged files, by label, even if a newer backup has replaced it.
-    """
-
-    subject: str
-    repository: int
-    time: float
-    problem: str | None = None
-    obstacle: str | None = None
-    incomplete: Mapping[str, str] = field(default_factory=dict)
-    damaged_segments: Sequence[str] = ()
-
-    def mark(self, backups: Iterable[SeenBackup]) -> list[SeenBackup]:
-        return [
-            replace(each, incomplete=self.incomplete[each.label])
-            if each.repository == self.repository and each.label in self.incomplete
-            else each
-            for each in backups
-        ]
 
 
 @dataclass(frozen=True)

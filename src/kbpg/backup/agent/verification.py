@@ -13,10 +13,11 @@ from kbpg.backup.agent import cluster, host
 from kbpg.backup.agent.catalog import Catalog, SeenBackup
 from kbpg.backup.agent.cluster import LocalStatus
 from kbpg.backup.agent.file_checks import SAMPLE, CheckResult, FileChecker, Files
-from kbpg.backup.agent.messages import BACKUPS, LAST_SEGMENT, NO_BACKUP_YET, Verdict
+from kbpg.backup.agent.messages import NO_BACKUP_YET
 from kbpg.backup.agent.repository import Repo, is_damage
 from kbpg.backup.agent.sources import WalSources
 from kbpg.backup.agent.spool import Spool, local_history
+from kbpg.backup.agent.verdict import BACKUPS, LAST_SEGMENT, Verdict
 from kbpg.wal import history_name, is_segment, segment_name, timeline_of
 
 REREAD_AFTER = 86400.0

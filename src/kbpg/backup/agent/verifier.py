@@ -8,9 +8,9 @@ from collections.abc import Callable
 from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent import host, verification
 from kbpg.backup.agent.cluster import LocalStatus
-from kbpg.backup.agent.messages import BACKUPS, LAST_SEGMENT
 from kbpg.backup.agent.repository import Repo, is_damage
 from kbpg.backup.agent.spool import Spool, ready_files
+from kbpg.backup.agent.verdict import BACKUPS, LAST_SEGMENT
 from kbpg.backup.agent.verification import Record
 from kbpg.wal import history_name
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import replace
 
-from kbpg.backup.agent.messages import BACKUPS, LAST_SEGMENT, Verdict
+from kbpg.backup.agent.verdict import BACKUPS, LAST_SEGMENT, Verdict
 from kbpg.backup.services.backup_state import BackupState
 from kbpg.cluster.assessment.promises import Outcome, Promise, Verification
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from kbpg.agent.codec import from_json
 from kbpg.backup.agent.catalog import SeenBackup
-from kbpg.backup.agent.messages import Verdict
+from kbpg.backup.agent.verdict import Verdict
 from kbpg.backup.services.pgbackrest import AGENT_SETTINGS_FILE, Stanza, parse_stanzas
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.hosts.host import Output

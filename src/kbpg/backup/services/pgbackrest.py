@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from kbpg.backup import agent
 from kbpg.backup.agent.catalog import SeenBackup
 from kbpg.backup.agent.host import MAX_REPOSITORIES, SMALLEST_RESERVE, AgentSettings, ReplicaBackups
-from kbpg.backup.agent.messages import Verdict
+from kbpg.backup.agent.verdict import Verdict
 from kbpg.credentials import storage
 from kbpg.credentials.model import BACKUP_KEY
 from kbpg.engine.facts import NotKnown, ShellFact
