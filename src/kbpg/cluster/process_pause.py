@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from concurrent.futures import Future
 from contextlib import suppress
@@ -19,8 +20,8 @@ CONSOLE_POLL_INTERVAL = 0.005
 """Seconds between queries to the console while waiting for a login or a pause."""
 RESUME_TIMEOUT = 3.0
 """Seconds for RESUME, before the guard is told to do it."""
-ALREADY_PAUSED = "already suspended/paused"
-"""From admin_cmd_pause in PgBouncer's src/admin.c."""
+ALREADY_PAUSED = re.compile("already (suspended/)?paused")
+"""From admin_cmd_pause in PgBouncer's src/admin.c. Version 1.26 has no SUSPEND."""
 
 
 def await_no_server_login(console: ProcessConsole) -> None:
@@ -85,7 +86,7 @@ class ProcessPause:
 
         if self._reply is None:
             return True
-        if self._reply.done() and ALREADY_PAUSED in str(self._reply.exception()):
+        if self._reply.done() and ALREADY_PAUSED.search(str(self._reply.exception())):
             return True
         try:
             with sql.disconnect_after(self._for_resume.connection, RESUME_TIMEOUT):
