@@ -18,24 +18,39 @@ from tests.migration.servers import AS_OWNER, Node, give_to_server
 from kbpg.cluster.pool_freeze import PoolFreeze
 from kbpg.cluster.pooler_pause import PgBouncerControl
 from kbpg.cluster.process_pause import ProcessPause
+from kbpg.errors import HostError
 from kbpg.hosts import sql
+from kbpg.inventory.model import OwnDatabase
 from kbpg.inventory.pooler_processes import PoolerProcess
 from kbpg.services.pgbouncer import ProcessConsole, fetch_show_rows
+from kbpg.services.templates import render
 from kbpg.wait import Poll
 
 CONFIGURATION = """
-[databases]
-app = host={directory}
+{databases}
 [pgbouncer]
 unix_socket_dir = {directory}
 auth_type = trust
 auth_file = {directory}/users
 admin_users = admin
+default_pool_size = 50
 pool_mode = transaction
 server_login_retry = 0.2
 reserve_pool_size = 5
 reserve_pool_timeout = 0.000001
 """
+APPLICATION = context("").inventory.cluster.database
+LISTED = OwnDatabase(name="listed", pool_size=2)
+UNLISTED = "unlisted"
+
+
+def configuration(directory):
+    """kbpg's own pools, which all lead to one database. No connection expires during a test."""
+    inventory = context("").inventory.model_copy(update={"databases": (LISTED,)})
+    databases = render("pgbouncer/databases.ini.j2", inventory=inventory, haproxies=[str(directory)])
+    databases = re.sub(r" (dbname|server_lifetime)=\S+", "", databases)
+    databases = re.sub(r"port=\d+", "dbname=app", databases)
+    return CONFIGURATION.format(databases=databases, directory=directory)
 
 
 def find_pgbouncer():
@@ -45,7 +60,7 @@ def find_pgbouncer():
     return program
 
 
-def pooled(server, database="app"):
+def pooled(server, database):
     return closing(server.connect("admin", database, port=6432, prepare_threshold=None))
 
 
@@ -78,7 +93,7 @@ def server(monkeypatch):
         node.initialize()
         node.start()
         (node.directory / "users").write_text('"admin" ""\n')
-        (node.directory / "ini").write_text(CONFIGURATION.format(directory=node.directory))
+        (node.directory / "ini").write_text(configuration(node.directory))
         pooler = stack.enter_context(subprocess.Popen([*AS_OWNER, program, "-q", node.directory / "ini"]))
         stack.callback(pooler.kill)
         Poll(HANG_TIMEOUT, 0.05).until(lambda: show(node, "STATE"), psycopg.OperationalError)
@@ -86,10 +101,18 @@ def server(monkeypatch):
         yield node
 
 
-def test_no_client_is_rejected_if_one_arrives_between_the_check_for_logins_and_pause(server, monkeypatch):
+@pytest.mark.parametrize("database", [APPLICATION, f"{APPLICATION}_ro", LISTED.name, UNLISTED])
+def test_no_client_is_rejected_if_one_arrives_between_the_check_for_logins_and_pause(
+    server, database, monkeypatch
+):
     settings = show(server, "CONFIG")
     control = PgBouncerControl(context(""), FakeHost("px-1"))
-    with pooled(server) as busy, pooled(server) as racing, pooled(server) as late, closing(control):
+    with (
+        pooled(server, database) as busy,
+        pooled(server, database) as racing,
+        pooled(server, database) as late,
+        closing(control),
+    ):
         send_pause = ProcessPause.send_pause
 
         def lose_the_race(process):
@@ -110,6 +133,32 @@ def test_no_client_is_rejected_if_one_arrives_between_the_check_for_logins_and_p
             late.pgconn.send_query(b"select 1")
             until(lambda: waiting_clients(server) == 2 or select.select([late], [], [], 0)[0])
         assert [each.pgconn.get_result().error_message for each in (racing, late)] == [b"", b""]
+
+
+def test_a_pool_without_a_size_of_its_own_is_still_limited(server):
+    with ExitStack() as stack:
+        *busy, surplus = (
+            stack.enter_context(pooled(server, LISTED.name)) for _ in range(LISTED.pool_size + 1)
+        )
+        for client in busy:
+            client.execute("begin")
+        surplus.pgconn.send_query(b"select 1")
+        until(lambda: waiting_clients(server) == 1)
+        assert len(show(server, "SERVERS")) == LISTED.pool_size
+        busy[0].execute("commit")
+        assert surplus.pgconn.get_result().error_message == b""
+
+
+def test_a_pause_that_someone_else_began_is_left_in_place(server):
+    control = PgBouncerControl(context(""), FakeHost("px-1"))
+    with pooled(server, "pgbouncer") as console, closing(control):
+        console.execute("PAUSE")
+        control.prepare_pause("a switchover", "db-1")
+        control.pause()
+        with pytest.raises(HostError, match="already"):
+            until(lambda: control.wait_until_paused(0))
+        control.resume_clients()
+    assert {"key": "paused", "value": "yes"} in show(server, "STATE")
 
 
 def test_the_reload_of_the_guard_ends_a_freeze(server):

@@ -1,7 +1,8 @@
 """Keep a PgBouncer process's pools from growing, so that no server login begins just before PAUSE.
 
 No command stops logins, but a full pool begins none (`launch_new_connection`). This does not cover a pool that has no
-connection yet, or a size of its own, which the console cannot set. See docs/adr/0010-pause-guard.md.
+connection yet, or a size of its own, which the console cannot set and databases.ini.j2 therefore avoids.
+See docs/adr/0010-pause-guard.md.
 """
 
 from __future__ import annotations

@@ -301,10 +301,10 @@ class PgBouncerControl:
     def _pause_process(self, process: ProcessPause) -> None:
         self.send_heartbeat()  # a reconnect has no thread for it
         process.await_no_server_login()
-        self.send_heartbeat()
         with self._lock:
             if not self.over:  # after Ctrl-C, another thread may have stopped the guard
                 process.send_pause()
+        self.send_heartbeat()
         process.end_freeze_once_paused()
 
     def wait_until_paused(self, ends: float) -> bool:

@@ -218,9 +218,23 @@ def test_max_db_connections_lets_every_pool_of_a_database_fill(superuser_access:
         assert {each["reserve_pool_size"] for each in others.values()} == {"0"}
 
 
+@pytest.mark.parametrize(("size", "own_size"), [(49, None), (50, None), (51, "51")])
+def test_a_pool_has_its_own_size_only_if_the_default_is_too_small(size: int, own_size: str | None) -> None:
+    pool = promised(changed(pgbouncer={"read_pool_size": size}))[0]["keybuzz_ro"]
+    assert (pool.get("pool_size"), pool["max_db_connections"]) == (own_size, str(size))
+
+
+@pytest.mark.parametrize(("count", "has_own_size"), [(20, False), (21, True)])
+def test_many_databases_have_their_own_pool_sizes(count: int, has_own_size: bool) -> None:
+    pools = promised(with_databases(count))[0]
+    assert {"pool_size" in pools[name] for name in ("shop0", "shop0_ro")} == {has_own_size}
+    assert "pool_size" not in pools["keybuzz_ro"]
+
+
 def test_the_clients_of_a_drill_have_a_server_connection_each() -> None:
     """Its database is not in the inventory, and a single proxy may serve all of them."""
-    (limits, _) = ((each["*"]["pool_size"], each["*"]["max_db_connections"]) for each in promised(DEFAULT))
+    pool = promised(DEFAULT)[0]["*"]
+    limits = pool.get("pool_size", DEFAULT.pgbouncer.pool_size), pool["max_db_connections"]
     assert min(map(int, limits)) >= ClientMix().pooled
 
 
