@@ -15,6 +15,7 @@ from kbpg.hosts.sql import Login
 from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.path_mtu import has_narrow_path
 from kbpg.services.patroni import NodeFact
+from kbpg.services.pgbouncer import PoolerFact
 from kbpg.services.quorum import ConsensusMember, MemberFact
 from kbpg.wait import Poll
 
@@ -100,8 +101,13 @@ def query_hosts(
 
 
 def _overdue_queries(seen: Facts, wanted: FactsByHost) -> FactsByHost:
-    """Return the queries that timed out. Without a primary, SQL is left out: the proxies just hold it."""
+    """Return the queries that timed out. SQL that the proxies hold is left out: while paused, or without a primary."""
     overdue = {name: timed_out_queries(seen, name, facts) for name, facts in wanted.items()}
+    for name, facts in wanted.items():
+        if _is_pooler_paused(seen, name, facts):
+            overdue[name] = [
+                fact for fact in overdue[name] if not (isinstance(fact, SqlFact) and fact.pooled)
+            ]
     nodes = [(name, fact) for name, facts in wanted.items() for fact in facts if isinstance(fact, NodeFact)]
     has_primary = any((node := seen.get_or_none(fact, name)) and node.is_primary for name, fact in nodes)
     if has_primary or any(fact in overdue[name] for name, fact in nodes):
@@ -109,6 +115,11 @@ def _overdue_queries(seen: Facts, wanted: FactsByHost) -> FactsByHost:
     return {
         name: [fact for fact in facts if not isinstance(fact, SqlFact)] for name, facts in overdue.items()
     }
+
+
+def _is_pooler_paused(seen: Facts, host: str, facts: Sequence[Fact[object]]) -> bool:
+    consoles = (seen.get_or_none(fact, host) for fact in facts if isinstance(fact, PoolerFact))
+    return any(console and console.state.get("paused") == "yes" for console in consoles)
 
 
 def _wait_for_election(

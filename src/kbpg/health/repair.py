@@ -392,8 +392,16 @@ class RepairLoop:
 
     def _diagnose_until_stable(self, finding: Finding, *, hopeful: bool) -> Diagnosis:
         """Diagnose until the cluster is healthy or the findings stop changing; only once if not `hopeful`."""
-        since, before = time.monotonic(), None
-        for _ in Poll(FINDING_CLEAR_TIMEOUT, DIAGNOSIS_INTERVAL):
+        before = None
+        since = began = time.monotonic()
+        deadline = began + FINDING_CLEAR_TIMEOUT
+
+        def began_after_deadline() -> bool:
+            """A slow diagnosis reports what it read at its start."""
+            return began >= deadline
+
+        for _ in Poll(FINDING_CLEAR_TIMEOUT, DIAGNOSIS_INTERVAL, over=began_after_deadline):
+            began = time.monotonic()
             diagnosis = self.examine()
             keys, now = _unresolved_finding_keys(diagnosis), time.monotonic()
             since = since if keys == before else now

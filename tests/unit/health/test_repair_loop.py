@@ -84,6 +84,16 @@ def test_ineffective_repair_is_reported_and_not_retried(clock) -> None:
     assert clock.now > FINDING_CLEAR_TIMEOUT
 
 
+def test_a_slow_diagnosis_does_not_judge_a_repair_by_its_first_second(clock):
+    class Slow(Scenario):
+        def examine(self):
+            current = super().examine()
+            clock.now += FINDING_CLEAR_TIMEOUT + 1
+            return Diagnosis((finding("a"),), 1) if self.looks == 2 else current
+
+    assert Slow([finding("a")]).run() == [("a", RepairVerdict.MENDED)]
+
+
 def test_same_repair_runs_only_once_per_host() -> None:
     """A second finding with the same repair shows that the repair does not help."""
     scenario = Scenario(names(finding("a")), comes={"a": [finding("b"), finding("c", step="01")]})

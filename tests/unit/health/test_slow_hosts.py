@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 from dataclasses import dataclass, replace
+from types import SimpleNamespace
 from typing import Any
 
 import psycopg
@@ -13,10 +14,11 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.health_scenario import Scenario
 
 from kbpg.cluster.assessment.verdict import ClusterVerdict
+from kbpg.cluster.assessment.write_promise import WritableSessionFact
 from kbpg.engine.facts import CallFact, ConnectTimeout, Facts, FactStore, FactTimeout, NotChecked, NotKnown
 from kbpg.engine.gather import gather
 from kbpg.errors import Exit, LoginTimeout, Unreachable
-from kbpg.health.batch import QUERY_TIMEOUT, query_hosts
+from kbpg.health.batch import QUERY_TIMEOUT, _overdue_queries, query_hosts
 from kbpg.health.finding import Severity
 from kbpg.health.port_timeouts import confirm_connect_timeouts
 from kbpg.health.query_threads import _QueryThread
@@ -24,7 +26,7 @@ from kbpg.health.slowness import DIAGNOSIS_PATIENCE, Slowness, SlownessFact, fin
 from kbpg.health.status import build_status, status_queries
 from kbpg.hosts.connect import _log_in_or_retry
 from kbpg.hosts.host import Output, Reader
-from kbpg.hosts.sql import is_timeout
+from kbpg.hosts.sql import Login, is_timeout
 from kbpg.inventory.hosts import Ssh
 from kbpg.secret import Secret
 from kbpg.services.connectivity import ConnectivityFact
@@ -32,6 +34,7 @@ from kbpg.services.etcd import EtcdFact
 from kbpg.services.files import NOT_FOUND_STATUS, FileFact
 from kbpg.services.path_mtu import PathMtuFact
 from kbpg.services.patroni import NodeFact
+from kbpg.services.pgbouncer import PgBouncerStatus, PoolerFact
 from kbpg.services.quorum import ConsensusMember
 
 NEVER = 1e9
@@ -116,6 +119,21 @@ def test_a_hung_query_keeps_its_timeout(clock: Clock, timeout: float) -> None:
 def test_a_query_that_hangs_on_a_slow_host_is_still_hung(clock: Clock) -> None:
     hung = Delayed("hung", NEVER, clock)
     assert type(query(Delayed("late", 12, clock), hung).get_error(hung, "db-1")) is FactTimeout
+
+
+@pytest.mark.parametrize(("state", "is_awaited"), [({}, True), ({"paused": "yes"}, False)])
+def test_a_query_that_a_paused_pgbouncer_holds_is_not_awaited(state, is_awaited):
+    login = Login("app", Secret("password"), "app", 6432)
+    held = WritableSessionFact(login)
+    results = {
+        NodeFact(8008): SimpleNamespace(is_primary=True),
+        PoolerFact(login): PgBouncerStatus(state=state),
+        held: FactTimeout("no response"),
+    }
+    store = FactStore()
+    store.put("db-1", {fact.key: result for fact, result in results.items()})
+    overdue = _overdue_queries(Facts(store, "db-1"), {"db-1": list(results)})
+    assert (held in overdue["db-1"]) == is_awaited
 
 
 def test_waiting_ends_although_answers_keep_arriving(clock: Clock) -> None:
