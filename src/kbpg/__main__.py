@@ -19,7 +19,7 @@ from kbpg.errors import KbpgError
 from kbpg.phases import FAILPOINT_VARIABLE, failpoint_enabled
 from kbpg.prompts import SudoPasswords
 
-GC_THRESHOLD = 200_000
+GC_THRESHOLD = 500_000
 """New objects between garbage collections. With Python's default, they take a fifth of the time for imports."""
 
 

@@ -101,7 +101,7 @@ def query_hosts(
 
 
 def _overdue_queries(seen: Facts, wanted: FactsByHost) -> FactsByHost:
-    """Return the queries that timed out. SQL that the proxies hold is left out: while paused, or without a primary."""
+    """Return the queries that timed out. SQL is left out while a pause or a missing primary holds it."""
     overdue = {name: timed_out_queries(seen, name, facts) for name, facts in wanted.items()}
     for name, facts in wanted.items():
         if _is_pooler_paused(seen, name, facts):

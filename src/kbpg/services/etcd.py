@@ -8,6 +8,7 @@ import http.client
 import json
 import re
 import ssl
+import threading
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -36,11 +37,17 @@ ROOT, PATRONI_ROLE = "root", "patroni"
 ROOT_PASSWORD_FILE = "root-password"  # noqa: S105
 """In `Layout.etcd_data_dir`, where Patroni cannot read it."""
 BEHIND = "it has not applied the leader's committed entries in time"
+_DERIVING = threading.Lock()
+
+
+def patroni_user(password: Secret) -> str:
+    """Return Patroni's user name. Each password has its own, so that two can be valid during a rotation."""
+    with _DERIVING:  # or each host's thread would miss the cache
+        return _derive_user_name(password)
 
 
 @lru_cache(maxsize=4)
-def patroni_user(password: Secret) -> str:
-    """Return Patroni's user name. Each password has its own, so that two can be valid during a rotation."""
+def _derive_user_name(password: Secret) -> str:
     digest = hashlib.pbkdf2_hmac("sha256", password.reveal().encode(), b"kbpg etcd user", 100_000)
     return f"{PATRONI_ROLE}-{digest.hex()[:8]}"
 
