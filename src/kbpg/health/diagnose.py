@@ -289,9 +289,9 @@ def _can_explain(cause: Finding, finding: Finding) -> bool:
     """Return whether `cause`, whose id is listed as an explanation, applies to this particular finding.
 
     A fault in a different container does not, nor does a full disk that holds no data, nor a certificate that is
-    still valid. A notice does not explain a broken promise, or the diagnosis would be healthy.
+    still valid. A notice explains no fault, or the diagnosis would be healthy.
     """
-    if cause.severity <= Severity.NOTICE and any(check.id == finding.id for check in promises.CHECKS):
+    if cause.severity <= Severity.NOTICE < finding.severity:
         return False
     if cause.id in ("certificate-expires", *PRIMARY_BLOCKED):
         return cause.severity is Severity.CRITICAL

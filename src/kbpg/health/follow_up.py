@@ -6,14 +6,13 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactsByHost, merge_facts
 from kbpg.health.queries import SqlQueries, connectable_databases_fact, without_extra_logins
 from kbpg.resources.adoption import AdoptionCheck
-from kbpg.resources.preflight import cluster_record_fact, data_directory_fact
+from kbpg.resources.preflight import has_unrecorded_data
 from kbpg.services.damaged_pages import (
     Page,
     RelationFact,
     logged_pages,
     page_queries,
 )
-from kbpg.services.data_directory import Ownership
 from kbpg.services.invalid_indexes import INVALID_INDEXES_QUERY
 from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RowsFact
@@ -66,16 +65,9 @@ def _skipped_collation_queries(context: Context, facts: Facts) -> FactsByHost:
 
 def _adoption_queries(context: Context, facts: Facts) -> FactsByHost:
     """Return what else decides whether a cluster can be adopted, if it has data that kbpg has not recorded."""
-    if not any(_lacks_record(context, facts, name) for name in context.db_names):
+    if not any(has_unrecorded_data(context.inventory, facts, name) for name in context.db_names):
         return {}
     required = AdoptionCheck(context, facts).required_facts()
     return {
         name: [fact for fact in required if not facts.was_queried(fact, name)] for name in context.db_names
     }
-
-
-def _lacks_record(context: Context, facts: Facts, host: str) -> bool:
-    data = facts.get_or_none(data_directory_fact(context.inventory), host)
-    record = facts.get_or_none(cluster_record_fact(context.inventory), host)
-    owner = Ownership.from_record(record.text if record else None)
-    return bool(data and data.present and not owner.cluster)

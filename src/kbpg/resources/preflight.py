@@ -12,11 +12,11 @@ from typing import Any, TypeVar
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact
-from kbpg.engine.model import Change, Resource, Runtime, Want
+from kbpg.engine.model import Change, Requirement, Runtime
 from kbpg.errors import PreflightFailed
 from kbpg.hosts.host import Output
 from kbpg.inventory.document import format_exact_size
-from kbpg.inventory.hosts import Host, Role
+from kbpg.inventory.hosts import Host
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import ALL_INTERFACES
 from kbpg.resources.adoption import AdoptionCheck, directory_contains, mount_sources
@@ -169,7 +169,7 @@ def _parse_proc_socket(text: str) -> ListeningSocket:
 def find_port_conflicts(
     needed: Sequence[RequiredPort], ports: PortsInUse, containers: Mapping[str, Mapping[str, Any]]
 ) -> list[str]:
-    """Return one line for each required port that another process is using; callers read its first word as the port.
+    """Return one line for each required port that another process is using.
 
     `containers`: kbpg's own containers by name, from `docker inspect`; only they may listen on these ports.
     """
@@ -351,7 +351,7 @@ def check_data_directory(subject: PreflightSubject) -> PreflightProblem | None:
         else ()
     )
     leave = "kbpg will not touch this data: move it elsewhere, or choose another cluster.base_dir"
-    if not (subject.context and has_unrecorded_data(subject)):
+    if not (subject.context and has_unrecorded_data(inventory, subject.facts, subject.host.name)):
         return PreflightProblem(why, leave, detail)
     proof = AdoptionCheck(subject.context, subject.facts)
     if not (proof.has_primary or subject.adopting):
@@ -373,12 +373,16 @@ def is_partly_adopted(subject: PreflightSubject) -> bool:
     return is_adoption_in_progress(parse_json_object(found.text if found else None))
 
 
-def has_unrecorded_data(subject: PreflightSubject) -> bool:
-    """Return whether the host has data whose only problem is that it has no cluster record."""
-    inventory = subject.inventory
-    seen = subject.get_fact(data_directory_fact(inventory))
-    found = subject.get_fact(cluster_record_fact(inventory))
-    if not seen.present or Ownership.from_record(found.text if found else None).cluster:
+def has_unrecorded_data(inventory: Inventory, facts: Facts, host: str) -> bool:
+    """Return whether the host is known to have data whose only problem is that it has no cluster record."""
+    seen = facts.get_or_none(data_directory_fact(inventory), host)
+    if seen is None or not seen.present:
+        return False
+    try:
+        found = facts.get(cluster_record_fact(inventory), host)
+    except NotKnown:
+        return False
+    if Ownership.from_record(found.text if found else None).cluster:
         return False
     ours = Ownership(inventory.cluster.name, "")
     return check_data_ownership(seen, ours, inventory.cluster.name, inventory.versions.postgresql) is None
@@ -524,7 +528,7 @@ def check_firewall(subject: PreflightSubject) -> PreflightProblem | None:
     )
 
 
-# --- Host checks: pure functions of the gathered facts, listed in `CHECKS` ---
+# --- Host checks: pure functions of the gathered facts ---
 
 
 OLDEST_DOCKER = (20, 10)
@@ -770,12 +774,17 @@ def check_host_address(subject: PreflightSubject) -> PreflightProblem | None:
     )
 
 
-def check_ports_free(subject: PreflightSubject) -> PreflightProblem | None:
-    """The ports are free, or in use by kbpg's own containers."""
+def find_taken_ports(subject: PreflightSubject, ports: Sequence[RequiredPort]) -> list[str]:
+    """Return the conflicts on these ports of the host. Raises `NotKnown`."""
     containers: dict[str, Mapping[str, Any]] = {}
     for fact in subject.needs.containers_facts:
         containers |= subject.facts.get_or_none(fact, subject.host.name) or {}
-    taken = find_port_conflicts(subject.needs.ports, subject.get_fact(ports_fact(subject.needs)), containers)
+    return find_port_conflicts(ports, subject.get_fact(ports_fact(subject.needs)), containers)
+
+
+def check_ports_free(subject: PreflightSubject) -> PreflightProblem | None:
+    """The ports are free, or in use by kbpg's own containers."""
+    taken = find_taken_ports(subject, subject.needs.ports)
     if not taken:
         return None
     return PreflightProblem(
@@ -810,47 +819,35 @@ def format_rounded_size(size: int) -> str:
     return f"{size} bytes"
 
 
-@dataclass(frozen=True)
-class PreflightCheck:
-    """A named check, and the roles it applies to."""
-
-    name: str
-    roles: tuple[Role, ...]
-    judge: Callable[[PreflightSubject], PreflightProblem | None]
-
-
-_ALL_ROLES: tuple[Role, ...] = ("db", "proxy")
-
-CHECKS = (
-    PreflightCheck("system", _ALL_ROLES, check_operating_system),
-    PreflightCheck("architecture", _ALL_ROLES, check_architecture),
-    PreflightCheck("docker", _ALL_ROLES, check_docker),
-    PreflightCheck("time service", _ALL_ROLES, check_time_service),
-    PreflightCheck("firewall", _ALL_ROLES, check_firewall),
-    PreflightCheck("clock", _ALL_ROLES, check_clock_skew),
-    PreflightCheck("memory", _ALL_ROLES, check_memory),
-    PreflightCheck("volumes", _ALL_ROLES, check_volumes_mounted),
-    PreflightCheck("disk", _ALL_ROLES, check_disks),
-    PreflightCheck("mounts", ("db",), check_mount_directories),
-    PreflightCheck("address", _ALL_ROLES, check_host_address),
-    PreflightCheck("ports", _ALL_ROLES, check_ports_free),
-    PreflightCheck("connectivity", _ALL_ROLES, check_connectivity),
-    PreflightCheck("open files", ("proxy",), check_open_files_limit),
-    PreflightCheck("data", ("db",), check_data_directory),
-    PreflightCheck("identity", ("db",), check_system_identifiers),
-    PreflightCheck("survivors", ("db",), check_majority_has_data),
-    PreflightCheck("fixed settings", ("db",), check_immutable_settings),
-)
+_HOST_CHECKS = {
+    "system": check_operating_system,
+    "architecture": check_architecture,
+    "docker": check_docker,
+    "time service": check_time_service,
+    "firewall": check_firewall,
+    "clock": check_clock_skew,
+    "memory": check_memory,
+    "volumes": check_volumes_mounted,
+    "disk": check_disks,
+    "mounts": check_mount_directories,
+    "address": check_host_address,
+    "ports": check_ports_free,
+    "connectivity": check_connectivity,
+    "open files": check_open_files_limit,
+}
+_DB_HOST_CHECKS = {
+    "data": check_data_directory,
+    "identity": check_system_identifiers,
+    "survivors": check_majority_has_data,
+    "fixed settings": check_immutable_settings,
+}
 
 
 # --- The preflight resource: runs all checks of one host and changes nothing ---
 
 
-OK = "ok"
-
-
-class Preflight(Resource):
-    """The host passes every check for its role; the difference is a list of problems."""
+class Preflight(Requirement):
+    """The host passes every check for its role."""
 
     id = "preflight"
 
@@ -859,9 +856,7 @@ class Preflight(Resource):
     ) -> None:
         self._adopting = adopting
         self._context, self._host, self._needs = context, host, needs
-        self._checks = [
-            check for check in CHECKS if context.inventory.host_roles(host.name) & set(check.roles)
-        ]
+        self._checks = _HOST_CHECKS | (_DB_HOST_CHECKS if context.inventory.is_db(host.name) else {})
 
     def _build_subject(self, facts: Facts) -> PreflightSubject:
         return PreflightSubject(
@@ -891,27 +886,16 @@ class Preflight(Resource):
                         for fact in AdoptionCheck(context, Facts(FactStore(), "")).required_facts()
                     )
 
-    def want(self, facts: Facts) -> Want:
-        return {check.name: OK for check in self._checks}
-
-    def have(self, facts: Facts) -> Want:
-        found = self._run_checks(facts)
-        return {name: problem.text if problem else OK for name, problem in found.items()}
-
     def _run_checks(self, facts: Facts) -> dict[str, PreflightProblem | None]:
         subject = self._build_subject(facts)
         try:
             subject.get_fact(SystemFact())
         except NotKnown as silence:
             # Report an unresponsive host once, not once per check.
-            names = {check.name: None for check in self._checks}
-            return {
-                **names,
-                "host": PreflightProblem(f"could not be checked: {silence.reason}", "see `kbpg status`"),
-            }
-        return {check.name: _run_check(check, subject) for check in self._checks}
+            return {"host": PreflightProblem(f"could not be checked: {silence.reason}", "see `kbpg status`")}
+        return {name: _run_check(check, subject) for name, check in self._checks.items()}
 
-    def diff(self, change: Change, facts: Facts) -> list[str]:
+    def problem(self, facts: Facts) -> list[str]:
         lines = []
         for name, problem in self._run_checks(facts).items():
             if problem:
@@ -928,13 +912,15 @@ class Preflight(Resource):
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Only the administrator can fix these problems. Raises `PreflightFailed`."""
         raise PreflightFailed(
-            f"{runtime.place} failed the preflight checks", detail=self.diff(change, runtime.facts)
+            f"{runtime.place} failed the preflight checks", detail=self.problem(runtime.facts)
         )
 
 
-def _run_check(check: PreflightCheck, subject: PreflightSubject) -> PreflightProblem | None:
+def _run_check(
+    check: Callable[[PreflightSubject], PreflightProblem | None], subject: PreflightSubject
+) -> PreflightProblem | None:
     try:
-        return check.judge(subject)
+        return check(subject)
     except NotKnown as silence:
         return PreflightProblem(
             f"could not be checked: {silence.reason}", "check the host, then run kbpg again"

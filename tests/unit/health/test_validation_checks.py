@@ -16,7 +16,13 @@ from kbpg.credentials.model import generate
 from kbpg.engine.facts import NotKnown
 from kbpg.errors import Exit, HostError, Unreachable
 from kbpg.health.acceptance.attempts import AttemptFailed
-from kbpg.health.acceptance.check import AcceptanceCheck, CheckOutcome, CheckVerdict, verdict_from_problems
+from kbpg.health.acceptance.check import (
+    NO_REPLICA,
+    AcceptanceCheck,
+    CheckOutcome,
+    CheckVerdict,
+    verdict_from_problems,
+)
 from kbpg.health.acceptance.run import ALL_CHECKS, run_checks, validate
 from kbpg.health.acceptance.subject import make_pgbouncer_config_fact
 from kbpg.health.queries import SqlQueries
@@ -139,9 +145,13 @@ def _session_pool(scenario: Scenario) -> None:
         (_stale, "leader", "db-3 reports db-2 as the primary"),
         (_no_replica, "synchronous", "RPO is not 0"),
         (_other_system, "nodes", "2 different system identifiers"),
-        (_older, "extension", "db-2: vector 0.7.4, expected 0.8.1"),
+        (_older, "extension", "db-2: pgvector in the database is 0.7.4, but the inventory specifies 0.8.1"),
+        (lambda w: w.say("db-1", w.ask.extensions, ()), "extension", "vector is not installed"),
+        (lambda w: w.say("db-2", w.ask.views.available, ()), "extension", "db-2: pgvector on disk is none"),
+        (lambda w: w.silence("db-2", w.ask.views.available), "extension", "db-2: no answer"),
+        (lambda w: w.silence("proxy-1", w.ask.views.primary), "haproxy-route", "proxy-1: no answer"),
         (_away, "raft", "Raft has no quorum"),
-        (_misrouted, "haproxy-route", "proxy-1: routes to db-2, which is a replica"),
+        (_misrouted, "haproxy-route", "proxy-1: port 5432 routes to db-2, which is read-only"),
         (_unchecked, "haproxy-checks", "server db-3 in backend primary has no health check"),
         (_session_pool, "pgbouncer-mode", "keybuzz/reports is in session mode"),
         (_config(auth_type="md5"), "pgbouncer-scram", "proxy-2: auth_type is md5"),
@@ -329,3 +339,10 @@ def test_skipped_check_does_not_count_as_passed() -> None:
     rest = dataclasses.replace(whole, results=(skipped, *whole.results[1:]))
     assert not rest.all_passed
     assert rest.exit_code is Exit.FAILED
+
+
+def test_a_check_that_does_not_apply_is_skipped_without_failing_whatever_its_summary() -> None:
+    reworded = dataclasses.replace(NO_REPLICA, summary="other words")
+    (result,) = run_checks(subject(), [_check(lambda _: reworded)])
+    assert result.to_json()["outcome"] == "skipped"
+    assert dataclasses.replace(pretended(), results=(result,)).exit_code is Exit.OK

@@ -299,12 +299,10 @@ def check_scram_only(subject: AcceptanceSubject) -> CheckVerdict:
 
 def _check_hba_rules(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
     """Return the weak or invalid pg_hba.conf rules on each node, and the methods in use as evidence."""
-    problems, evidence = [], []
-    for name in subject.context.topology.current:
-        rows, reason = subject.get_fact_or_error(subject.snapshot.ask.views.rules, name)
-        if rows is None:
-            problems.append(f"{name}: {reason}")
-            continue
+    nodes = subject.context.topology.current
+    rules, problems = subject.get_fact_on_hosts(subject.snapshot.ask.views.rules, nodes)
+    evidence = []
+    for name, rows in rules.items():
         methods = [str(row[4]) for row in rows if row[4]]
         problems += [f"{name}: pg_hba.conf: {row[5]}" for row in rows if row[5]]
         problems += [

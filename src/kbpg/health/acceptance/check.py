@@ -23,13 +23,15 @@ class CheckOutcome(StrEnum):
 class CheckVerdict:
     """What a check returns: its outcome, a one-sentence summary, and lines of evidence.
 
-    `figures` are its measurements by name, in milliseconds.
+    `figures` are its measurements by name, in milliseconds. A check that is not `applicable` to this cluster is
+    skipped without failing the validation.
     """
 
     outcome: CheckOutcome
     summary: str
     evidence: tuple[str, ...] = ()
     figures: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
+    applicable: bool = True
 
 
 def verdict_from_problems(
@@ -52,12 +54,16 @@ def skipped_verdict(reason: str) -> CheckVerdict:
     return CheckVerdict(CheckOutcome.SKIPPED, reason)
 
 
-NO_REPLICA = skipped_verdict("the inventory has one db host, so there is no replica and no failover")
+NO_REPLICA = CheckVerdict(
+    CheckOutcome.SKIPPED,
+    "the inventory has one db host, so there is no replica and no failover",
+    applicable=False,
+)
 
 
 @dataclass(frozen=True)
 class AcceptanceCheck:
-    """An acceptance check.
+    """A line of `validate`'s checklist. Unlike a health check, it may write, and gives evidence when it passes.
 
     `title` is a format string over `AcceptanceSubject.title_variables`. `needs` are the ids of prerequisite checks:
     unless all of them passed, this one is skipped.
@@ -82,6 +88,7 @@ class CheckResult:
     evidence: tuple[str, ...]
     seconds: float
     figures: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
+    applicable: bool = True
 
     def to_json(self) -> dict[str, Any]:
         """Return the representation for `--json`."""

@@ -17,6 +17,8 @@ from kbpg.health.acceptance.check import (
     verdict_from_problems,
 )
 from kbpg.health.acceptance.subject import AcceptanceSubject
+from kbpg.health.checks.postgres import check_pgvector_installed, check_pgvector_version
+from kbpg.health.checks.proxies import check_read_write_routing
 from kbpg.hosts import sql
 from kbpg.hosts.sql import AUTHENTICATION_FAILED
 from kbpg.inventory.access_rules import pgbouncer_auth_type
@@ -134,13 +136,10 @@ def check_synchronous_replication(subject: AcceptanceSubject) -> CheckVerdict:
 
 def check_patroni_rest_api(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that Patroni responds on every db host, has the expected version, and is not paused."""
-    problems, evidence = [], []
     want = subject.context.inventory.versions.patroni
-    for name in subject.context.db_names:
-        node, reason = subject.get_fact_or_error(subject.snapshot.ask.node, name)
-        if node is None:
-            problems.append(f"{name}: {reason}")
-            continue
+    nodes, problems = subject.get_fact_on_hosts(subject.snapshot.ask.node, subject.context.db_names)
+    evidence = []
+    for name, node in nodes.items():
         evidence.append(f"{name}: Patroni {node.version}, {node.role}, {node.state}")
         if node.version != want:
             problems.append(f"{name}: Patroni {node.version}, expected {want}")
@@ -194,21 +193,18 @@ def check_application_database(subject: AcceptanceSubject) -> CheckVerdict:
 
 def check_pgvector_extension(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every node has the expected pgvector version, and its extension files."""
-    want, snapshot = subject.context.inventory.versions.pgvector, subject.snapshot
-    problems, evidence = [], []
-    for name in subject.context.topology.current:
-        rows, reason = subject.get_fact_or_error(snapshot.ask.extensions, name)
-        if rows is None:
-            problems.append(f"{name}: {reason}")
-            continue
-        installed = dict(rows).get("vector")
+    want = subject.context.inventory.versions.pgvector
+    snapshot = subject.snapshot
+    nodes = subject.context.topology.current
+    extensions, problems = subject.get_fact_on_hosts(snapshot.ask.extensions, nodes)
+    available, unread = subject.get_fact_on_hosts(snapshot.ask.views.available, extensions)
+    problems += unread + subject.observations(nodes, check_pgvector_installed, check_pgvector_version)
+    evidence = []
+    for name, rows in available.items():
+        installed = dict(extensions[name]).get("vector", "missing")
         role = "primary" if name == snapshot.primary else "replica"
-        files = {row[1] for row in subject.get_fact_or_error(snapshot.ask.views.available, name)[0] or ()}
-        evidence.append(f"{name} ({role}): vector {installed or 'missing'}, files {', '.join(sorted(files))}")
-        if installed != want:
-            problems.append(f"{name}: vector {installed or 'missing'}, expected {want}")
-        elif want not in files:
-            problems.append(f"{name}: the extension files for vector {want} are missing")
+        files = ", ".join(sorted(row[1] for row in rows))
+        evidence.append(f"{name} ({role}): vector {installed}, files {files}")
     return verdict_from_problems(problems, f"vector {want} on {len(evidence)} nodes", evidence)
 
 
@@ -275,30 +271,26 @@ def check_haproxy_running(subject: AcceptanceSubject) -> CheckVerdict:
 
 
 def check_haproxy_port(subject: AcceptanceSubject) -> CheckVerdict:
-    port = subject.context.inventory.ports.primary
-
-    def check_proxy(name: str) -> tuple[list[str], str]:
-        rows, reason = subject.get_fact_or_error(subject.snapshot.ask.views.primary, name)
-        return ([reason], "") if not rows else ([], f"a query through port {port} succeeded")
-
-    return _check_each_proxy(subject, f"a query through port {port} succeeded on every proxy", check_proxy)
+    routes, problems = subject.get_fact_on_hosts(
+        subject.snapshot.ask.views.primary, subject.context.proxy_names
+    )
+    success = f"a query through port {subject.context.inventory.ports.primary} succeeded"
+    return verdict_from_problems(
+        problems, f"{success} on every proxy", [f"{name}: {success}" for name in routes]
+    )
 
 
 def check_haproxy_routes_to_primary(subject: AcceptanceSubject) -> CheckVerdict:
     snapshot = subject.snapshot
-
-    def check_proxy(name: str) -> tuple[list[str], str]:
-        rows, reason = subject.get_fact_or_error(snapshot.ask.views.primary, name)
-        if not rows:
-            return [reason], ""
-        replica, address = rows[0]
-        host = snapshot.host_names_by_address.get(str(address), str(address))
-        wrong = [f"routes to {host}, which is a replica"] if replica else []
-        if snapshot.primary and host != snapshot.primary:
-            wrong.append(f"routes to {host}, but {snapshot.primary} is the primary")
-        return wrong, f"routes to {host} ({address}), which accepts writes" if not replica else ""
-
-    return _check_each_proxy(subject, f"every proxy routes to {snapshot.primary}", check_proxy)
+    proxies = subject.context.proxy_names
+    routes, problems = subject.get_fact_on_hosts(snapshot.ask.views.primary, proxies)
+    problems += subject.observations(proxies, check_read_write_routing)
+    evidence = []
+    for name, [(is_replica, address)] in routes.items():
+        if not is_replica:
+            host = snapshot.host_names_by_address.get(str(address), str(address))
+            evidence.append(f"{name}: routes to {host} ({address}), which accepts writes")
+    return verdict_from_problems(problems, f"every proxy routes to {snapshot.primary}", evidence)
 
 
 def check_haproxy_health_checks(subject: AcceptanceSubject) -> CheckVerdict:

@@ -17,7 +17,6 @@ from kbpg.errors import Exit, HostError
 from kbpg.health.acceptance import access, cluster, live, virtual_ip
 from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
 from kbpg.health.acceptance.check import (
-    NO_REPLICA,
     AcceptanceCheck,
     CheckOutcome,
     CheckResult,
@@ -59,10 +58,7 @@ class ValidationResult:
 
     @property
     def all_passed(self) -> bool:
-        """Return whether every check passed. A skipped check counts only if it needs a replica and there is none."""
-        return all(
-            each.outcome is CheckOutcome.PASSED or each.summary == NO_REPLICA.summary for each in self.results
-        )
+        return all(each.outcome is CheckOutcome.PASSED for each in self.results if each.applicable)
 
     @property
     def exit_code(self) -> Exit:
@@ -121,6 +117,7 @@ def run_checks(
             tuple(map(mask, verdict.evidence)),
             time.monotonic() - began,
             verdict.figures,
+            verdict.applicable,
         )
     return list(results.values())
 

@@ -11,9 +11,11 @@ from kbpg.cluster.assessment.problem import ProblemKind
 from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, NotKnown, ShellFact
+from kbpg.engine.model import CLUSTER
 from kbpg.errors import HostError
 from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
 from kbpg.health.acceptance.trial_table import TrialTable
+from kbpg.health.check import CheckFunction
 from kbpg.health.collect import take_snapshot
 from kbpg.health.diagnose import run_checks_with_logs
 from kbpg.health.snapshot import Snapshot
@@ -97,6 +99,23 @@ class AcceptanceSubject:
 
     def problems(self, *kinds: ProblemKind) -> list[str]:
         return [str(problem) for problem in self.snapshot.health.of_kind(*kinds)]
+
+    def observations(self, names: Sequence[str], *checks: CheckFunction) -> list[str]:
+        """Return what health checks find on these hosts. They skip unknown facts; `get_fact_on_hosts` does not."""
+        found = (each for check in checks for each in check(self.snapshot) if each.host in (CLUSTER, *names))
+        return [each.seen if each.host == CLUSTER else f"{each.host}: {each.seen}" for each in found]
+
+    def get_fact_on_hosts(self, fact: Fact[T], names: Iterable[str]) -> tuple[dict[str, T], list[str]]:
+        """Return the fact's values by host, and a problem for each host without one."""
+        values: dict[str, T] = {}
+        problems = []
+        for name in names:
+            value, reason = self.get_fact_or_error(fact, name)
+            if value is None:
+                problems.append(f"{name}: {reason}")
+            else:
+                values[name] = value
+        return values, problems
 
     def get_fact_or_error(self, fact: Fact[T], host: str) -> tuple[T | None, str]:
         """Return the fact's value from the snapshot and "", or None and the reason why it is unknown."""

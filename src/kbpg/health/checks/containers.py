@@ -6,7 +6,6 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from kbpg.engine.compare import Comparison
-from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import ABSENT, CLUSTER, CONTROLLER, Resource
 from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, UNFINISHED_OPERATION, Check, Observation
 from kbpg.health.finding import Action, Repair, Severity, step_repair
@@ -482,7 +481,11 @@ def check_unmanaged_cluster(snapshot: Snapshot) -> Iterable[Observation]:
             CLUSTER, f"the cluster is only partly adopted (state file on {', '.join(half)})", remedy=adopt
         )
         return
-    hosts = [name for name in snapshot.connected_db_hosts if _has_unmanaged_data(snapshot, name)]
+    hosts = [
+        name
+        for name in snapshot.connected_db_hosts
+        if has_unrecorded_data(snapshot.inventory, snapshot.facts, name)
+    ]
     proof = AdoptionCheck(snapshot.context, snapshot.facts)
     if not hosts or not proof.has_primary:
         return
@@ -501,13 +504,6 @@ def build_preflight_subject(snapshot: Snapshot, host: Host) -> PreflightSubject:
     return PreflightSubject(
         snapshot.inventory, host, host_requirements(snapshot.context, host), snapshot.facts, snapshot.context
     )
-
-
-def _has_unmanaged_data(snapshot: Snapshot, name: str) -> bool:
-    try:
-        return has_unrecorded_data(build_preflight_subject(snapshot, snapshot.inventory.host(name)))
-    except NotKnown:
-        return False
 
 
 UNFINISHED_CHECKS = (

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING
@@ -12,7 +14,7 @@ from kbpg.credentials.certificate_store import WARN_BEFORE, certificate_file_nam
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import CONTROLLER
 from kbpg.errors import AccessDenied, HostKeyError
-from kbpg.health.check import HOST_FAULT, NO_SINGLE_PRIMARY, Check, Observation
+from kbpg.health.check import HOST_FAULT, NO_SINGLE_PRIMARY, Check, CheckFunction, Observation
 from kbpg.health.checks.access import expiring_client_certificates
 from kbpg.health.checks.containers import build_preflight_subject, last_log_lines
 from kbpg.health.checks.disk import check_disk_space
@@ -33,11 +35,12 @@ from kbpg.resources.identity import is_adoption_in_progress
 from kbpg.resources.live_restore import LiveRestore, describe_daemon_json_problem
 from kbpg.resources.ownership import ServiceFilesOwner
 from kbpg.resources.preflight import (
-    PortsInUse,
+    PreflightProblem,
+    PreflightSubject,
     check_majority_has_data,
     cluster_record_fact,
     data_directory_fact,
-    find_port_conflicts,
+    find_taken_ports,
 )
 from kbpg.resources.userlist import UserlistVerifiers
 from kbpg.services.data_directory import (
@@ -51,7 +54,6 @@ from kbpg.services.layout import PATRONI
 from kbpg.services.machine import HardwareFact, SystemFact
 from kbpg.services.patroni import CLONING_STATE
 from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE, CredentialsFact, host_tls_path
-from kbpg.steps.s01_prepare import host_requirements
 
 if TYPE_CHECKING:
     from cryptography import x509
@@ -457,50 +459,48 @@ def check_docker_config_valid(snapshot: Snapshot) -> Iterable[Observation]:
             )
 
 
-def wrap_preflight_check(name: str) -> Callable[[Snapshot], Iterable[Observation]]:
-    """Return a health check that runs the named preflight check on every host with a matching role."""
-    chosen = next(check for check in preflight.CHECKS if check.name == name)
+def observe_preflight(
+    check: Callable[[PreflightSubject], PreflightProblem | None], *, db_only: bool = False
+) -> CheckFunction:
+    """Return a check function that reports what would also fail the hosts' preflight."""
 
-    def run_preflight_check(snapshot: Snapshot) -> Iterable[Observation]:
+    def observe(snapshot: Snapshot) -> Iterable[Observation]:
         for host in snapshot.connected_hosts:
-            if not snapshot.inventory.host_roles(host.name) & set(chosen.roles):
+            if db_only and not snapshot.inventory.is_db(host.name):
                 continue
-            try:
-                problem = chosen.judge(build_preflight_subject(snapshot, host))
-            except (NotKnown, LookupError):
-                continue
-            if problem:
-                # kbpg cannot fix these itself; the hint gives the user the options
-                remedy = (
-                    snapshot.format_ssh_command(host.name, "chronyc makestep")
-                    if name == "clock"
-                    else problem.hint
-                )
-                yield Observation(host.name, problem.text, problem.detail, remedy)
+            with suppress(NotKnown, LookupError):
+                if problem := check(build_preflight_subject(snapshot, host)):
+                    yield Observation(host.name, problem.text, problem.detail, problem.hint)
 
-    return run_preflight_check
+    return observe
+
+
+def check_clocks(snapshot: Snapshot) -> Iterable[Observation]:
+    for seen in observe_preflight(preflight.check_clock_skew)(snapshot):
+        yield replace(seen, remedy=snapshot.format_ssh_command(seen.host, "chronyc makestep"))
 
 
 def check_other_cluster_data(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the data directories that may belong to another cluster. `data-unreadable` reports corrupt ones."""
-    return (
-        seen for seen in wrap_preflight_check("data")(snapshot) if not find_reinit_source(snapshot, seen.host)
-    )
+    found = observe_preflight(preflight.check_data_directory, db_only=True)(snapshot)
+    return (seen for seen in found if not find_reinit_source(snapshot, seen.host))
 
 
 def check_port_conflicts(snapshot: Snapshot) -> Iterable[Observation]:
     for host in snapshot.connected_hosts:
-        need = host_requirements(snapshot.context, host)
-        listeners = snapshot.facts.get_or_none(preflight.ports_fact(need), host.name)
-        containers = snapshot.containers(host.name)
-        parts = snapshot.containers_fact(host.name).names
-        for part in parts if listeners and containers is not None else ():
-            mine = [each for each in need.ports if each.container == part]
-            taken = find_port_conflicts(mine, listeners or PortsInUse(), containers or {})
-            if taken:
-                port = taken[0].split(" ", 1)[0]
-                remedy = snapshot.format_ssh_command(host.name, f"ss -ltnp sport = :{port}")
-                yield Observation(host.name, taken[0], tuple(taken[1:]), remedy, part=part)
+        if snapshot.containers(host.name) is not None:
+            with suppress(NotKnown):
+                yield from _observe_taken_ports(snapshot, host)
+
+
+def _observe_taken_ports(snapshot: Snapshot, host: Host) -> Iterable[Observation]:
+    subject = build_preflight_subject(snapshot, host)
+    for part in snapshot.containers_fact(host.name).names:
+        needed = [each for each in subject.needs.ports if each.container == part]
+        if taken := [each for each in needed if find_taken_ports(subject, [each])]:
+            first, *others = find_taken_ports(subject, taken)
+            remedy = snapshot.format_ssh_command(host.name, f"ss -ltnp sport = :{taken[0].port}")
+            yield Observation(host.name, first, tuple(others), remedy, part=part)
 
 
 def check_shared_buffers_size(snapshot: Snapshot) -> Iterable[Observation]:
@@ -606,7 +606,7 @@ HOST_CHECKS = (
         Severity.CRITICAL,
         "each node times Raft leases by its own clock, so the leader lock can expire early or late by the skew",
         "chronyc makestep",
-        wrap_preflight_check("clock"),
+        check_clocks,
     ),
     Check(
         "disk-full",
@@ -631,7 +631,7 @@ HOST_CHECKS = (
         Severity.CRITICAL,
         "HAProxy restarts in a loop if it cannot raise its limit, and PgBouncer refuses clients",
         "raise LimitNOFILE in docker.service, or lower the connection limits in the inventory",
-        wrap_preflight_check("open files"),
+        observe_preflight(preflight.check_open_files_limit),
     ),
     Check(
         "address-missing",
@@ -639,7 +639,7 @@ HOST_CHECKS = (
         Severity.CRITICAL,
         "the services bind to that address, and the other nodes connect to it",
         "correct the host's address in the inventory",
-        wrap_preflight_check("address"),
+        observe_preflight(preflight.check_host_address),
     ),
     Check(
         "volume-unmounted",
@@ -647,7 +647,7 @@ HOST_CHECKS = (
         Severity.CRITICAL,
         "the data or backups on it are missing, and new files would go to the disk that holds the mount point",
         "mount it, then restart the containers on {host}",
-        wrap_preflight_check("volumes"),
+        observe_preflight(preflight.check_volumes_mounted),
     ),
     Check(
         "memory-promised",
@@ -655,7 +655,7 @@ HOST_CHECKS = (
         Severity.WARNING,
         "PostgreSQL is tuned for more memory than the host has, so the OOM killer may terminate it under load",
         "lower postgresql.memory in the inventory, or remove the key",
-        wrap_preflight_check("memory"),
+        observe_preflight(preflight.check_memory),
     ),
     Check(
         "memory-parameters",
@@ -689,7 +689,7 @@ HOST_CHECKS = (
         Severity.CRITICAL,
         "the data directories belong to different clusters: one cannot be a replica of the other",
         "find out which host has the correct data",
-        wrap_preflight_check("identity"),
+        observe_preflight(preflight.check_system_identifiers, db_only=True),
         explained_by=("host-unreachable", "docker-down", "data-foreign"),
     ),
 )
