@@ -27,6 +27,7 @@ from kbpg.health.status_hooks import complete_assessment
 from kbpg.hosts.host import Reader
 from kbpg.inventory.hosts import Host
 from kbpg.local import DEFAULT_INVENTORY
+from kbpg.services.consensus_record import is_migration_due
 from kbpg.services.docker import ContainersFact
 from kbpg.services.haproxy import Server
 from kbpg.services.layout import host_paths
@@ -233,6 +234,15 @@ class Snapshot:
                 found = self._compare_resource(step, item)
                 if found and found.change and not found.is_unknown:
                     yield step, found
+
+    def is_between_stores(self, place: str) -> bool:
+        """Return whether Patroni's image, container and files there may rightly be those for either consensus store.
+
+        A check that gets True cannot judge them, and counts as inconclusive.
+        """
+        is_between = place in self.context.db_names and is_migration_due(self.context, self.facts)
+        self.facts.missed += is_between
+        return is_between
 
     def step_impact(self, step: int, place: str) -> Impact:
         """Return the highest client impact among the changes that the step would make at `place`."""

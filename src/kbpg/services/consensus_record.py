@@ -16,6 +16,8 @@ from kbpg.services.files import FileFact
 from kbpg.services.state_file import CONSENSUS_STATE
 
 _NAMES = get_args(ConsensusName)
+RESERVED_LEADER = "kbpg-former-primary"
+"""During a migration, the primary's name in the new store (templates/consensus/bridge.py)."""
 
 
 @dataclass(frozen=True)

@@ -77,7 +77,8 @@ def _primary_agreement_probe(context: Context) -> Probe:
         patroni.primary_from_facts(facts, ask.node, names)
         for name in (each for each in names if each not in context.db_names_outside_limit):
             facts.get(ClusterFact(port), name)
-        return {"primary": _describe_problems(context, facts, ask, [rules.PRIMARY_DISPUTED]) or "agreed"}
+        kinds = [rules.PRIMARY_DISPUTED, rules.ON_NEW_STORE]
+        return {"primary": _describe_problems(context, facts, ask, kinds) or "agreed"}
 
     sources = [(name, fact) for name in names for fact in ask.db_host_facts]
     title = "every node sees the same leader"

@@ -18,6 +18,7 @@ from kbpg.cluster.assessment.state import (
 from kbpg.cluster.replicas import SYNCHRONOUS_STATES
 from kbpg.engine.model import CLUSTER
 from kbpg.inventory.document import format_exact_size
+from kbpg.services.consensus_record import RESERVED_LEADER
 from kbpg.services.patroni import ProbeReport
 
 
@@ -52,6 +53,7 @@ NO_PRIMARY = ProblemKind(("no-leader",), Blocks.OTHER_NODES)
 SPLIT_BRAIN = ProblemKind(("two-leaders",), Blocks.OTHER_NODES)
 PRIMARY_READ_ONLY = ProblemKind(("no-leader",))
 PRIMARY_DISPUTED = ProblemKind(("leader-disagreement",))
+ON_NEW_STORE = ProblemKind(("consensus-migration",))
 PATRONI_PAUSED = ProblemKind(("patroni-paused",))
 
 
@@ -73,7 +75,10 @@ def _patroni_problems(state: ClusterState) -> Iterable[Problem]:
         yield Problem(PATRONI_PAUSED, CLUSTER, "Patroni is paused", detail)
     leader = state.primary_member
     for name, seen in state.primary_seen_by.items():
-        if leader and not leader.problem and seen != leader.name:
+        if seen == RESERVED_LEADER:
+            detail = "the migration has not finished; run kbpg apply-all"
+            yield Problem(ON_NEW_STORE, name, f"{name} has moved to the new consensus store", detail)
+        elif leader and not leader.problem and seen != leader.name:
             yield Problem(PRIMARY_DISPUTED, name, f"{name} reports {seen or 'no node'} as the primary")
 
 

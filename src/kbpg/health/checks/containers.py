@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from kbpg import steps
 from kbpg.engine.compare import Comparison
-from kbpg.engine.model import ABSENT, CLUSTER, CONTROLLER, Resource
+from kbpg.engine.model import ABSENT, CLUSTER, CONTROLLER, Resource, Step
 from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, UNFINISHED_OPERATION, Check, Observation
 from kbpg.health.finding import Action, Repair, Severity, step_repair
 from kbpg.health.queries import NeighboursFact
@@ -188,9 +189,16 @@ def _container_labels(snapshot: Snapshot, host: str, name: str) -> Mapping[str, 
     return (snapshot.containers(host) or {})[name].get("Config", {}).get("Labels") or {}
 
 
+def _unexpected_differences(snapshot: Snapshot, *kinds: type[Resource]) -> Iterable[tuple[Step, Comparison]]:
+    """Like `drifted_resources`, without the steps that a consensus migration applies in part."""
+    for step, found in snapshot.drifted_resources(*kinds):
+        if not (step in (steps.PREPARE, steps.PATRONI) and snapshot.is_between_stores(found.placed.place)):
+            yield step, found
+
+
 def check_outdated_containers(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the containers whose options or image differ from the inventory."""
-    for _, found in snapshot.drifted_resources(Container):
+    for _, found in _unexpected_differences(snapshot, Container):
         change, host = found.change, found.placed.place
         name = found.placed.resource.id.removeprefix("container:")
         if change is None or not isinstance(change.have, Mapping) or change.affects_only("status"):
@@ -213,7 +221,7 @@ def check_outdated_containers(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_config_not_loaded(snapshot: Snapshot) -> Iterable[Observation]:
-    for _, found in snapshot.drifted_resources(LoadedConfiguration):
+    for _, found in _unexpected_differences(snapshot, LoadedConfiguration):
         host, name = found.placed.place, found.placed.resource.id.removeprefix("loaded:")
         if name in STEP_BY_CONTAINER and snapshot.container_state(host, name) == "running":
             will = f"reload the configuration of {name} on {host}"
@@ -350,7 +358,7 @@ MAX_DIFF_LINES = 12
 
 def check_config_drift(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield all other resources that are known to differ from the inventory and the templates."""
-    for step, found in snapshot.drifted_resources():
+    for step, found in _unexpected_differences(snapshot):
         if isinstance(found.placed.resource, CHECKED_ELSEWHERE) or _is_reported_elsewhere(snapshot, found):
             continue
         place = found.placed.place
@@ -426,6 +434,8 @@ def check_missing_images(snapshot: Snapshot) -> Iterable[Observation]:
             if found is None or spec.matches(
                 found.get(spec.name), cpu_architecture(snapshot.facts, host.name)
             ):
+                continue
+            if container == PATRONI and spec.name in found and snapshot.is_between_stores(host.name):
                 continue
             running = snapshot.container_state(host.name, container) == "running"
             seen = f"image {spec.name} is {'not the expected build' if spec.name in found else 'missing'}"

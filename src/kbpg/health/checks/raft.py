@@ -192,6 +192,7 @@ def check_members_not_in_inventory(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_raft_patch(snapshot: Snapshot) -> Iterable[Observation]:
     hosts = [host for host, patched in snapshot.on_nodes(RaftPatchFact()).items() if not patched]
+    hosts = [host for host in hosts if not snapshot.is_between_stores(host)]
     if hosts and snapshot.inventory.has_failover:
         remedy = "{kbpg} apply-all" if snapshot.inventory.build.patch_patroni else ""
         yield Observation(CLUSTER, f"Patroni on {', '.join(hosts)} lacks {RAFT_PATCH}", remedy=remedy)
