@@ -242,6 +242,8 @@ def _explain_failed_build(error: CommandFailed) -> None:
     lines = [line for line in _COLOUR.sub("", error.stdout).splitlines() if line.strip()]
     hints = [line.removeprefix(_BUILD_HINT) for line in lines if line.startswith(_BUILD_HINT)]
     printed = [line for line in lines if not line.startswith((_BUILD_HINT, *_BUILDER_PROGRESS))]
+    # Docker may deliver apt's errors long before its other output
+    printed.sort(key=lambda line: line.startswith("E: "))
     error.detail = (*printed[-BUILD_ERROR_LINES:], *error.detail[-1:])
     error.hint = hints[-1] if hints else rate_limit_hint(error.output) or _NEEDS_INTERNET_HINT
 
