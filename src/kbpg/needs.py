@@ -144,6 +144,11 @@ class Needs:
         return self.access in (Access.OPERATE, Access.CONFIGURE)
 
     @property
+    def is_for_emergencies(self) -> bool:
+        """Whether it repairs an outage or restores data, and so takes the lock from a holder that yields."""
+        return self.runs_despite >= ANY_OUTAGE or Effect.REWINDS_DATA in self.effects
+
+    @property
     def writes(self) -> bool:
         return self.takes_lock or self.access is Access.TEST
 

@@ -113,7 +113,7 @@ def open_session(
         locks = HostLocks()
         if needs.takes_lock:
             who = f"{current_username()}@{socket.gethostname()}"
-            urgent = not needs.is_refused_by(Situation.UNREACHABLE_HOST)
+            urgent = needs.is_for_emergencies
             locking = HostLocks.acquire(hosts.values(), who=who, doing=doing, urgent=urgent, warn=talk.tell)
             locks = stack.enter_context(locking)
         known = FactStore()
