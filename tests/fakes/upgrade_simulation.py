@@ -12,6 +12,7 @@ from tests.fakes.small_cluster import PROXIES
 from kbpg.agent.protocol import READY
 from kbpg.migration.agent.messages import Verified
 from kbpg.migration.cli import sites
+from kbpg.migration.health import promises
 from kbpg.migration.operations import check, cutover, nodes, settings, upgrade
 from kbpg.migration.services import agent
 from kbpg.migration.services.state import read_state_files, serving_context
@@ -43,6 +44,7 @@ class UpgradeSimulation(Simulation):
         for host in self.hosts.values():
             host.start_background = partial(self.start_background, host.name)
         monkeypatch.setattr(cutover, "pause_clients", self.pause_clients)
+        self.simulate(promises, find_failures=lambda *_: [])
         self.simulate(check, upgrade_obstacles=lambda *_, **__: [])
         self.simulate(
             agent,

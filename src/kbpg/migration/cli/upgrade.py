@@ -19,8 +19,9 @@ from kbpg.inventory.model import Inventory
 from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
 from kbpg.migration.agent.messages import Obstacle
 from kbpg.migration.cli.checksums import SkipChecksums, skipped_checksums_warning
-from kbpg.migration.cli.obstacles import format_obstacles, report_check, require_no_obstacles
+from kbpg.migration.cli.obstacles import report_check, require_no_obstacles
 from kbpg.migration.cli.sites import UpgradeSites, open_upgrade_sites
+from kbpg.migration.health import promises
 from kbpg.migration.operations import check, cutover, nodes, upgrade
 from kbpg.migration.operations import standby as standby_site
 from kbpg.migration.operations.cutover import Waits
@@ -225,6 +226,7 @@ def _find_obstacles(sites: UpgradeSites, state: Upgrade) -> tuple[str, list[Obst
     nodes.install_image(new, [first])
     return first, [
         *(check.standby_obstacles(sites.standby.runtime) if sites.standby else ()),
+        *promises.promise_obstacles(runtime),
         *check.upgrade_obstacles(runtime, new, runtime.hosts[first], in_place=state.in_place),
         *check.protection_notes(runtime.context.inventory, state),
     ]
@@ -289,7 +291,8 @@ def _run_upgrade(
         sides = _resume(sites, state, skip_checksums=skip_checksums)
         if state.serving != to and not prepare:
             _require_standby(sites)
-            console.log(format_obstacles([*check.protection_notes(inventory, state)]))
+            notes = check.protection_notes(inventory, state)
+            require_no_obstacles(console, [*promises.promise_obstacles(sides.serving), *notes])
             console.log([_single_copy_warning(to, state.new.hosts[0])] * (len(state.new.hosts) == 1))
             require_confirmation(options, console, f"cut over to PostgreSQL {to}?")
             console.show_spinner("upgrade")

@@ -6,9 +6,6 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from kbpg.backup.operations.restore_undo import list_pre_restore_data
 from kbpg.backup.services.restore_state import pending_restore
-from kbpg.cluster.assessment.host_promises import list_services
-from kbpg.cluster.assessment.verifications import describe_failure
-from kbpg.cluster.disruption import find_failures
 from kbpg.cluster.replicas import RoomFact, disk_space_for_clone, find_primary, list_switchover_candidates
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime, Status
@@ -87,11 +84,6 @@ def _cluster_obstacles(runtime: Runtime, primary: str) -> Iterator[Obstacle]:
         each.describe() for each in list_switchover_candidates(runtime, primary) if each.state != "streaming"
     ]:
         yield Obstacle("replicas", "replicas are not streaming", "run kbpg diagnose", behind)
-    if failures := find_failures(runtime, list_services(runtime.context)):
-        details = [str(describe_failure(each)) for each in failures]
-        yield Obstacle(
-            "promises", "the cluster would not recover from a restart", "run kbpg diagnose", details
-        )
     if kept := list_pre_restore_data(runtime) or pending_restore(runtime):
         hosts = list(kept) if isinstance(kept, dict) else [kept.to]
         yield Obstacle(
