@@ -102,7 +102,13 @@ class SiteUpgradeSimulation(UpgradeSimulation):
         context = serving_context(context, read_state_files(runtime))
         try:
             HOOKS.before_command(
-                SimpleNamespace(context=context, make_runtime=lambda: runtime, command=doing),
+                SimpleNamespace(
+                    context=context,
+                    make_runtime=lambda: runtime,
+                    command=doing,
+                    options=Options(capabilities=CAPABILITIES),
+                    say=self.said.append,
+                ),
                 declared_needs(doing),
             )
         except Refused as error:

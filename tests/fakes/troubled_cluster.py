@@ -265,9 +265,9 @@ class TroubledCluster:
         self.sites["east"] = STANDBY
 
     def _end_upgrade(self, session):
-        """A standby site is installed again like a new one."""
+        """A standby site, and the hosts of the version that does not serve, are installed again like new ones."""
         for error in session.unreachable.values():
             raise error
         if not session.context.inventory.site:
-            self._require_working_hosts(session)
+            self._require_working_hosts(replace(session, hosts=session.context.host_names))
         self.remove_state("upgrade.json")

@@ -42,6 +42,11 @@ class Terminal:
         """Run the command in the last output that matches."""
         self.run(self._printed(pattern), code)
 
+    def follow_in_shell(self, pattern):
+        """Like `follow`, for a command other than kbpg."""
+        command = ["sh", "-c", self._printed(pattern)]
+        subprocess.run(command, cwd=self._lab.directory, stdin=subprocess.DEVNULL, timeout=60, check=True)
+
     def add(self, pattern, code=0):
         """Repeat the last command with the option in its output that matches."""
         self.run(f"{self._command} {self._printed(pattern)}", code)

@@ -13,21 +13,26 @@ from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import IgnoreUnfinishedOption, command_group
 from kbpg.cli.output import format_table
-from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
+from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session, warning_printer
 from kbpg.cluster import consensus_members
 from kbpg.credentials.model import SERVICE_SECRETS
-from kbpg.engine.model import Runtime
+from kbpg.engine.facts import Facts
+from kbpg.engine.model import CLUSTER, Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused, UsageError
 from kbpg.inventory.load import load
-from kbpg.needs import ANY_SITE, READ_REACHABLE_HOSTS, Access, Effect, Needs, Situation
+from kbpg.needs import ANY_OUTAGE, ANY_SITE, READ_REACHABLE_HOSTS, Access, Effect, Needs, Situation
 from kbpg.operations import store_rebuild
 from kbpg.operations.consensus import store_operations
+from kbpg.operations.hooks import Recovery, plan_recovery
+from kbpg.operations.migration_rebuild import MigrationRebuild
 from kbpg.operations.raft import BeforeRebuild, Rebuild, why_not_rebuild
 from kbpg.operations.store_rebuild import RebuildPlan
+from kbpg.services.consensus_record import find_record
 from kbpg.services.layout import host_paths
 from kbpg.services.quorum import Consensus
 from kbpg.session import Session
+from kbpg.session.unfinished import require_consent_to_ignore
 
 app = command_group("Inspect and repair Patroni's consensus store: Raft or etcd.")
 
@@ -41,7 +46,9 @@ CHANGE_STORE_NEEDS = Needs(
     },
     secrets=SERVICE_SECRETS | {"POSTGRES_REPLICATION_PASS", "POSTGRES_REWIND_PASS"},
 )
-REBUILD_NEEDS = CHANGE_STORE_NEEDS.with_effects(Effect.RESTORES_PRIMARY)
+REBUILD_NEEDS = CHANGE_STORE_NEEDS.also_despite(*ANY_OUTAGE, Situation.INTERRUPTED_UPGRADE).with_effects(
+    Effect.RESTORES_PRIMARY
+)
 
 
 @app.command()
@@ -124,17 +131,29 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
     with Console.from_options(options) as console:
         with open_session_with_spinner(options, console, "consensus rebuild", REBUILD_NEEDS) as session:
             runtime = runtime_for_session(session, console)
+            record = find_record(runtime.context, Facts(session.known, CLUSTER))
+            if record.leaving:
+                migration = MigrationRebuild(runtime, record, record.leaving, without)
+                return _rebuild_new_store(options, console, migration, without)
+            recovery = plan_recovery(runtime, lambda hooks: hooks.for_store_rebuild)
+            if recovery.loss:
+                problem = "the upgrade cannot continue: only one of its two versions has a reachable db host"
+                require_consent_to_ignore(options, warning_printer(console), problem, recovery.loss)
+            runtime = recovery.runtime
             work = store_operations(runtime).plan_rebuild(without)
             if isinstance(work, RebuildPlan):
-                return _rebuild_empty(options, console, runtime, work, without)
+                return _rebuild_empty(options, console, recovery, work, without)
             before = work.read_state()
             console.stop_spinner()
             console.log(format_rebuild_plan(before))
             _refuse_rebuild_if(why_not_rebuild(before))
-            if not options.yes and not _prompt_for_confirmation_word():
-                raise Refused("nothing was changed", hint="use --yes to proceed without confirmation")
+            if not options.yes:
+                _require_confirmation_word()
             console.show_spinner("consensus rebuild")
-            leader = work.run(_recheck_after_confirmation(work, before))
+            before = _recheck_after_confirmation(work, before)
+            recovery.begin()
+            leader = work.run(before)
+            _finish_recovery(recovery)
             found = consensus_members.read_consensus(runtime)
         done = Line(f"{leader} is the primary, and the other nodes have joined it", Style.GOOD)
         console.report({"leader": leader, **found.to_json()}, [done, Line(), *format_members(found)])
@@ -144,32 +163,71 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
 
 
 def _rebuild_empty(
-    options: Options, console: Console, runtime: Runtime, plan: RebuildPlan, without: tuple[str, ...]
+    options: Options, console: Console, recovery: Recovery, plan: RebuildPlan, without: tuple[str, ...]
 ) -> int:
+    runtime = recovery.runtime
     console.stop_spinner()
     lines = [*format_members(consensus_members.read_consensus(runtime)), Line()]
     lines += [Line("the members' data is moved aside, and they start empty")] * plan.reset
     lines.append(Line(f"{plan.primary} will be the primary, and write the cluster's keys again"))
-    if without:
-        risk = f"{', '.join(without)} must stay powered off: a primary there would cause split brain"
-        lines.append(Line(risk, Style.WARNING))
-    console.log(lines)
+    console.log([*lines, *_format_power_off_warning(without)])
     if not options.yes:
-        if not _prompt_for_confirmation_word():
-            raise Refused("nothing was changed", hint="use --yes to proceed without confirmation")
+        _require_confirmation_word()
         now = store_operations(runtime).plan_rebuild(without)  # a host may have come back meanwhile
         if not isinstance(now, RebuildPlan):
             raise Refused("nothing was changed: the store's state has changed", hint="run the command again")
         plan = now
+    recovery.begin()
     promoted = store_rebuild.rebuild(runtime, plan)
+    if promoted:
+        _finish_recovery(recovery)
     found = consensus_members.read_consensus(runtime)
     result = Line(f"{plan.primary} is the primary", Style.GOOD)
     if not promoted:
-        command = "kbpg apply-all" + (f" --host {','.join(runtime.hosts)}" if without else "")
+        command = _apply_command(runtime, without)
         result = Line(f"there is no primary until {plan.primary} is started: {command}", Style.WARNING)
     document = {"leader": plan.primary if promoted else None, **found.to_json()}
     console.report(document, [*format_members(found), result])
     return int(Exit.OK)
+
+
+def _rebuild_new_store(
+    options: Options, console: Console, work: MigrationRebuild, without: tuple[str, ...]
+) -> int:
+    work.check()
+    console.stop_spinner()
+    store = work.new.context.inventory.consensus
+    plan = f"all nodes restart on {store}, which starts empty; the one with the most WAL will be the primary"
+    console.log([Line(plan), *_format_power_off_warning(without)])
+    if not options.yes:
+        _require_confirmation_word()
+        work.check()  # a host may have come back meanwhile
+    leader = work.run()
+    found = consensus_members.read_consensus(work.new)
+    done = Line(f"{leader} is the primary, and the migration to {store} has finished", Style.GOOD)
+    cleanup = Line(f"to remove the old store: {_apply_command(work.new, without)}", Style.HINT)
+    console.report({"leader": leader, **found.to_json()}, [*format_members(found), done, cleanup])
+    return int(Exit.OK)
+
+
+def _finish_recovery(recovery: Recovery) -> None:
+    recovery.finish()
+    if recovery.next_step:
+        recovery.runtime.say(f"next: {recovery.next_step}")
+
+
+def _apply_command(runtime: Runtime, without: Sequence[str]) -> str:
+    return "kbpg apply-all" + (f" --host {','.join(runtime.hosts)}" if without else "")
+
+
+def _format_power_off_warning(without: Sequence[str]) -> list[Line]:
+    risk = f"{', '.join(without)} must stay powered off: a primary there would cause split brain"
+    return [Line(risk, Style.WARNING)] if without else []
+
+
+def _require_confirmation_word() -> None:
+    if not _prompt_for_confirmation_word():
+        raise Refused("nothing was changed", hint="use --yes to proceed without confirmation")
 
 
 def _refuse_rebuild_if(why: str | None) -> None:

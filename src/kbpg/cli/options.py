@@ -47,7 +47,7 @@ def defers_to_subcommand(ctx: typer.Context) -> bool:
 IgnoreUnfinishedOption = Annotated[
     bool,
     typer.Option(
-        "--ignore-unfinished", help="Continue even if an interrupted restore or cutover cannot be finished."
+        "--ignore-unfinished", help="Continue even if an interrupted restore or upgrade cannot be finished."
     ),
 ]
 WithoutLostHostOption = Annotated[

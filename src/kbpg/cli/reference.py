@@ -77,6 +77,8 @@ def render_markdown(capabilities: Capabilities) -> str:
     paragraphs += [
         "## After the cutover of an upgrade",
         f"Until the upgrade is finished or undone, the standby site refuses {_format_names(role_changes)}.",
+        "If the source is lost, `site promote` [continues](major-upgrade.md#if-a-site-is-lost) with "
+        "`--ignore-unfinished`.",
         "## Other commands",
         f"These checks do not apply to {_format_names(unchecked)}.",
     ]

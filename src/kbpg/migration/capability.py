@@ -22,6 +22,7 @@ MIGRATION = Capability(
     hooks={
         HookKind.SERVICE: "kbpg.migration.services.hooks:HOOKS",
         HookKind.INSTALL: "kbpg.migration.steps.hooks:INSTALL",
+        HookKind.OPERATION: "kbpg.migration.operations.hooks:HOOKS",
         HookKind.STATUS: "kbpg.migration.health.status:STATUS",
         HookKind.DIAGNOSIS: "kbpg.migration.health.diagnosis:DIAGNOSIS",
         HookKind.DRILL: "kbpg.migration.drills.hooks:HOOKS",

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
-from kbpg.cluster.consensus_members import request_member_removal, take_leadership_from
+from kbpg.cluster.consensus_members import read_consensus, request_member_removal, take_leadership_from
 from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.engine.model import Runtime
 from kbpg.errors import Refused
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.operations import external_etcd, store_rebuild
 from kbpg.operations.consensus_bridge import Bridge
+from kbpg.operations.failover import await_promotion
 from kbpg.operations.raft import Rebuild
 from kbpg.operations.raft_password import WritePatroniFiles, rotate_raft_password
 from kbpg.operations.store_rebuild import RebuildPlan
+from kbpg.resources.first_primary import choose_first_primary, prepare_empty_store
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import host_paths
 from kbpg.services.raft import move_raft_directory_aside
@@ -34,6 +36,20 @@ class StoreOperations:
 
     def _plan_new_quorum(self, without: tuple[str, ...]) -> RebuildPlan | Rebuild:
         return store_rebuild.plan_rebuild(self.runtime, without, reset=True)
+
+    def require_can_be_emptied(self) -> None:
+        """Raise `Refused` if `start_empty` would fail."""
+
+    def start_empty(self, without: tuple[str, ...], start_nodes: Callable[[], None]) -> str:
+        """Empty the store while all nodes are stopped, start them, and return the primary."""
+        primary = choose_first_primary(self.runtime, without)
+        self._empty(primary)
+        start_nodes()
+        await_promotion(self.runtime, primary)
+        return primary
+
+    def _empty(self, primary: str) -> None:
+        store_rebuild.rebuild(self.runtime, RebuildPlan(primary, reset=True))
 
     def password_change_warning(self) -> str | None:
         """Return what the user must agree to before `change_password`."""
@@ -71,6 +87,15 @@ class RaftOperations(StoreOperations):
     def _plan_new_quorum(self, without: tuple[str, ...]) -> Rebuild:
         return Rebuild(self.runtime, without)
 
+    def start_empty(self, without: tuple[str, ...], start_nodes: Callable[[], None]) -> str:
+        """A rebuild needs the nodes' containers. Without a log, their members wait."""
+        rebuild = Rebuild(self.runtime, without)
+        directory = host_paths(self.runtime.context).raft_dir
+        for name in rebuild.names:
+            move_raft_directory_aside(self.runtime.hosts[name], directory, directory_timestamp())
+        start_nodes()
+        return rebuild.run(rebuild.read_state())
+
     def password_change_warning(self) -> str | None:
         context = self.runtime.context
         lost = ", ".join(name for name in context.topology.voters if name in context.scope.lost)
@@ -96,6 +121,16 @@ class RaftOperations(StoreOperations):
 class ExternalEtcdOperations(StoreOperations):
     def _plan_new_quorum(self, without: tuple[str, ...]) -> RebuildPlan:
         raise Refused("kbpg does not manage an external etcd", hint="repair it with etcd's own tools")
+
+    def require_can_be_emptied(self) -> None:
+        if not read_consensus(self.runtime).hosts_with_quorum:
+            raise Refused("the external etcd has no quorum", hint="repair it with etcd's own tools")
+
+    def _empty(self, primary: str) -> None:
+        self.delete_remote_keys(set(Rebuild(self.runtime).read_state().recorded.values()))
+        if not store_rebuild.has_lost_only_keys(self.runtime):
+            raise Refused("the external etcd still has the cluster's keys", hint="delete them, and try again")
+        prepare_empty_store(self.runtime, primary, reset=False)
 
     def require_namespace_access(self, namespace: str) -> None:
         external_etcd.require_namespace_access(self.runtime, namespace)

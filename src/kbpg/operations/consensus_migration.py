@@ -105,6 +105,13 @@ class Migration:
         self._progress.record(store=self._target, leaving=None)
         return self._progress.state
 
+    def finish_with_stopped_nodes(self) -> None:
+        """Start all nodes on the new store. None of them may have a container."""
+        for name in self._hosts:
+            self._progress.begin(ConsensusMigrationPhase.START_NODE)
+            self._start_on_new_store(self._at(name))
+        self._progress.record(store=self._target, leaving=None)
+
     def _at(self, host: str) -> Runtime:
         return self._runtime.for_place(host)
 
@@ -227,9 +234,12 @@ class Migration:
             self._progress.begin(ConsensusMigrationPhase.START_NODE)
             runtime.host.run(["docker", "rm", "--force", RAFT_VOTER], check=False)
             store_operations(runtime).keep_member_running(self._bridge)
-            for file in patroni_file_resources(self._new, self._new.inventory.host(runtime.place)):
-                if file.path.endswith((".yml", NODE_ZIP)):
-                    runtime.host.write(
-                        file.path, file.desired_content(runtime.facts), owner=file.owner, mode=file.mode
-                    )
-            self._patroni_container(runtime.place).fix(runtime, Change(ABSENT, {}))
+            self._start_on_new_store(runtime)
+
+    def _start_on_new_store(self, runtime: Runtime) -> None:
+        for file in patroni_file_resources(self._new, self._new.inventory.host(runtime.place)):
+            if file.path.endswith((".yml", NODE_ZIP)):
+                runtime.host.write(
+                    file.path, file.desired_content(runtime.facts), owner=file.owner, mode=file.mode
+                )
+        self._patroni_container(runtime.place).fix(runtime, Change(ABSENT, {}))

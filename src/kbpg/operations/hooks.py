@@ -33,6 +33,24 @@ class SiteIdentity:
 
 
 @dataclass(frozen=True)
+class Recovery:
+    """What an operation in progress adds to a command that provides a primary, which then works on `runtime`.
+
+    With a `loss`, it takes over from a cluster that would not fence itself, which needs the user's consent. `begin`
+    precedes the first change, and `finish` follows the promotion.
+    """
+
+    runtime: Runtime
+    loss: str | None = None
+    begin: Callable[[], None] = lambda: None
+    finish: Callable[[], None] = lambda: None
+    next_step: str | None = None
+
+
+PlanRecovery = Callable[[Runtime], Recovery | None]
+
+
+@dataclass(frozen=True)
 class OperationHooks(Hooks):
     kind = HookKind.OPERATION
 
@@ -43,3 +61,10 @@ class OperationHooks(Hooks):
     site_identity: Callable[[Runtime], SiteIdentity | None] = lambda runtime: None
     reinitialize_from_backup: Callable[[Runtime, str], str] | None = None
     """Replaces the data of this replica, and returns a summary."""
+    for_site_promotion: PlanRecovery = lambda runtime: None
+    for_store_rebuild: PlanRecovery = lambda runtime: None
+
+
+def plan_recovery(runtime: Runtime, select: Callable[[OperationHooks], PlanRecovery]) -> Recovery:
+    found = (select(hooks)(runtime) for hooks in runtime.context.capabilities.hooks(OperationHooks))
+    return next(filter(None, found), Recovery(runtime))

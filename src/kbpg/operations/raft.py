@@ -331,6 +331,9 @@ class Rebuild:
     def __init__(self, runtime: Runtime, without: tuple[str, ...] = ()) -> None:
         self.runtime, self._context, self._without = runtime, runtime.context, without
         self.names = [name for name in runtime.context.topology.voters if name in runtime.hosts]
+        self._voters = runtime.context.inventory.topology.voters
+        self._siblings = [name for name in self._voters if name in runtime.hosts and name not in self.names]
+        """During an upgrade, the members whose nodes belong to the other cluster."""
         paths = host_paths(runtime.context)
         self._raft, self._config = paths.raft_dir, f"{paths.patroni_dir}/patroni.yml"
         self._secrets = f"{paths.patroni_dir}/{SECRETS_FILE}"
@@ -359,7 +362,7 @@ class Rebuild:
                 parse_json_object(record.text if record else None).get("system_identifier") or ""
             )
             started = started or rebuild_start_time(left)
-        lost = tuple(name for name in self._context.topology.voters if name not in self.names)
+        lost = tuple(name for name in self._voters if name not in runtime.hosts)
         lost += self._former_voters()
         nodes = self._read_node_statuses()
         leaders = tuple(name for name, node in nodes.items() if node.is_primary)
@@ -456,6 +459,11 @@ class Rebuild:
         Raises `Refused` if the state after stopping the nodes does not allow it, `NotConverged` and `HostError`.
         """
         self.names = [name for name in self.names if name not in before.excluded_without_container]
+        self._siblings = [
+            name
+            for name in self._siblings
+            if patroni_container_state(self.runtime.read(DB_CONTAINERS, name)) != "missing"
+        ]
         started = before.started if before.only_joins_remain else directory_timestamp()
         progress = RecordedProgress(RebuildState(started), self._save, self.runtime.say)
         if before.only_joins_remain:
@@ -467,6 +475,8 @@ class Rebuild:
         for name in self.names:
             if name != leader and name not in before.excluded_with_unknown_position:
                 self._start_and_join_member(name, leader, progress)
+        for name in self._siblings:
+            self._start_and_join_member(name, leader, progress)
         self._restart_replica_only_nodes()
         progress.begin(RaftRebuildPhase.FINISH)
         self._run_on_each_host(
@@ -480,7 +490,7 @@ class Rebuild:
 
     def _restart_replica_only_nodes(self) -> None:
         """They have the old log in memory. The cluster does not need them, so a failure is only reported."""
-        for name in self._context.topology.replica_only:
+        for name in self._context.inventory.topology.replica_only:
             if name in self.runtime.hosts and name not in self._without:
                 self.runtime.say(f"{name}: restarting Patroni")
                 try:
@@ -503,6 +513,9 @@ class Rebuild:
         for name, position in positions.items():
             runtime.say(f"{name}: {position}{', the most advanced' if name == chosen else ''}")
         progress.begin(RaftRebuildPhase.MOVE_ASIDE)
+        for name in self._siblings:
+            self._stop_patroni(name)
+            move_raft_directory_aside(runtime.hosts[name], self._raft, progress.state.id)
         self._run_on_each_host(
             lambda name: move_raft_directory_aside(runtime.hosts[name], self._raft, progress.state.id)
         )
@@ -598,7 +611,7 @@ class Rebuild:
             streams = name in streaming_replicas(facts, self._node, leader, self._context.db_names)
         except NotKnown:
             return False
-        return streams and status.partners.get(address, False)
+        return (streams or name in self._siblings) and status.partners.get(address, False)
 
     def _await_condition(
         self, name: str, what: str, seconds: float, needed: Sequence[str], check: Callable[[], bool]

@@ -76,6 +76,7 @@ def _create_etcd_on_connected_hosts(runtime: Runtime) -> None:
     inventory = runtime.context.inventory
     connected = inventory.model_copy(update={"db": tuple(h for h in inventory.db if h.name in runtime.hosts)})
     step = replace(steps.PATRONI, stages=consensus.store_stages)
-    run = Run(replace(runtime.context, inventory=connected), runtime.hosts, runtime.controller, watched=False)
+    context = replace(runtime.context, inventory=connected, sibling=None)  # both clusters have members
+    run = Run(context, runtime.hosts, runtime.controller, watched=False)
     if errors := [each.error for each in run.apply([step]).outcomes if each.error]:
         raise NotConverged(f"could not rebuild etcd: {errors[0].message}", detail=errors[0].detail)

@@ -97,7 +97,8 @@ def check_consensus_store(context: Context, facts: Facts, needs: Needs, warn: Ca
     elif Effect.RESTORES_PRIMARY in needs.effects:
         warn(
             f"warning: {problem}, and a replica on {record.leaving} cannot be promoted while another "
-            f"is on {record.store}; if no primary emerges, run {command}"
+            f"is on {record.store}; if no primary emerges, run {command}, or "
+            "kbpg consensus rebuild if a quorum is lost"
         )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+from collections.abc import Callable
 
 from kbpg.credentials.rotation import pending_file_path
 from kbpg.engine.capability import Capabilities
@@ -80,16 +81,20 @@ def finish_unfinished_work(
         except KbpgError as error:
             if Effect.RESTORES_PRIMARY not in needs.effects:
                 raise
-            _require_consent_to_ignore(opening, error)
+            # The operation may be waiting for the very primary that this command provides
+            problem = "could not finish an interrupted operation"
+            require_consent_to_ignore(opening.options, opening.say, problem, *error.lines(), RISK_OF_IGNORING)
 
 
-def _require_consent_to_ignore(opening: OpeningSession, error: KbpgError) -> None:
-    """The operation may be waiting for the very primary that this command provides."""
+def require_consent_to_ignore(
+    options: Options, warn: Callable[[str], None], problem: str, *detail: str
+) -> None:
+    """Raise `Refused` without --ignore-unfinished. `detail` says what could be lost."""
     refusal = Refused(
-        "could not finish an interrupted operation",
-        detail=[*error.lines(), RISK_OF_IGNORING],
+        problem,
+        detail=detail,
         hint="power off any db host that is unreachable, then proceed with --ignore-unfinished",
     )
-    if not opening.options.ignore_unfinished:
-        raise refusal from error
-    opening.say("warning: " + "\n  ".join((refusal.message, *refusal.detail)))
+    if not options.ignore_unfinished:
+        raise refusal
+    warn("warning: " + "\n  ".join((refusal.message, *refusal.detail)))

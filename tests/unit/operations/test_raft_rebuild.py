@@ -7,18 +7,19 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 import yaml
 from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.fake_docker import with_docker
-from tests.fakes.fake_host import FakeHost
+from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context
 
 from kbpg.capabilities import CAPABILITIES
 from kbpg.cli import consensus as raft_commands
 from kbpg.cli.console import to_plain_text
+from kbpg.engine.context import SiblingCluster
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown
 from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
@@ -337,7 +338,7 @@ def ordered(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, meanwhile: Callab
 
     @contextmanager
     def working(*_: object, **__: object) -> Iterator[Session]:
-        yield cast(Session, None)
+        yield Session(CONTEXT, None, cluster.hosts, FakeHost(), None)
 
     def typed() -> bool:
         meanwhile()
@@ -420,3 +421,23 @@ def test_replica_that_is_still_streaming_blocks_the_rebuild(
 def test_plan_requires_no_power_off_if_all_hosts_are_reachable(cluster: Cluster) -> None:
     before = Rebuild(cluster.runtime()).read_state()
     assert "powered off" not in to_plain_text(raft_commands.format_rebuild_plan(before))
+
+
+def during_upgrade(cluster: Cluster) -> Runtime:
+    sibling = SiblingCluster(frozenset({"db-2"}), 17, False)
+    return replace(cluster.runtime(), context=replace(CONTEXT, sibling=sibling))
+
+
+def test_the_other_version_of_an_upgrade_joins_last_with_an_empty_log(cluster: Cluster) -> None:
+    config = b"raft: {partner_addrs: [others]}"
+    cluster.hosts["db-2"].files[CONFIG] = FakeFile(config)
+    rebuild = Rebuild(during_upgrade(cluster))
+    assert rebuild.run(rebuild.read_state()) == "db-3"
+    assert cluster.joined == ["db-1", "db-2"]
+    assert cluster.journal.index(("db-2", "mv")) < cluster.journal.index(("db-3", "docker start"))
+    assert cluster.hosts["db-2"].files[CONFIG].content == config
+
+
+def test_a_lost_host_of_the_other_version_must_be_excluded(cluster: Cluster) -> None:
+    cluster.gone = ("db-2",)
+    assert "--without db-2" in str(why_not_rebuild(Rebuild(during_upgrade(cluster)).read_state()))

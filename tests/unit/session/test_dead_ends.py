@@ -72,6 +72,10 @@ def interrupted_upgrade(cluster):
     upgrade(cluster, upgrade_state.FINISHING, serving=17)
 
 
+def upgrade_after_cutover(cluster):
+    upgrade(cluster, serving=17)
+
+
 def password_rotation(cluster):
     write_passwords(NEW_PASSWORDS, OTHER_PASSWORDS)
 
@@ -132,7 +136,12 @@ def interrupted_restore(cluster):
     cluster.write_state("restore.json", json.dumps(asdict(Cutover("db-2", "db-1", "copy", "stamp"))))
 
 
-SITUATIONS = [*(globals()[each.name.lower()] for each in Situation), recovered_directory, interrupted_restore]
+SITUATIONS = [
+    *(globals()[each.name.lower()] for each in Situation),
+    recovered_directory,
+    interrupted_restore,
+    upgrade_after_cutover,
+]
 AT_SECOND_SITE = (standby_site, fenced_site, empty_site, interrupted_upgrade, unusable_peer_file)
 
 
@@ -150,6 +159,11 @@ def hung_primary(cluster):
 
 def second_primary(cluster):
     cluster.remedy = "kbpg failover demote-others --to db-1"
+
+
+def lost_quorum(cluster):
+    cluster.down |= {"db-1", "db-3"}
+    cluster.remedy = "kbpg consensus rebuild --without db-1 --without db-3"
 
 
 def lost_replica(cluster):
@@ -241,9 +255,7 @@ def test_the_hints_lead_to_a_healthy_cluster(cluster, situation, fault):
     recover(cluster, situation, fault)
 
 
-@pytest.mark.parametrize(
-    "situation", [each for each in SITUATIONS if each not in (empty_site, interrupted_upgrade)]
-)
+@pytest.mark.parametrize("situation", [each for each in SITUATIONS if each is not empty_site])
 def test_the_standby_can_be_promoted(cluster, situation):
     cluster.install(two_sites=True)
     situation(cluster)
@@ -251,12 +263,21 @@ def test_the_standby_can_be_promoted(cluster, situation):
     end_outage(cluster)
 
 
-def test_a_standby_of_the_former_major_version_is_restored_instead(cluster):
-    """Its databases are closed and its sequences outdated, so a promotion would not let clients write."""
+@pytest.mark.parametrize("situation", [each for each in SITUATIONS if each is not empty_site])
+def test_a_lost_quorum_can_be_rebuilt(cluster, situation):
+    cluster.install(two_sites=situation in AT_SECOND_SITE)
+    situation(cluster)
+    lost_quorum(cluster)
+    end_outage(cluster)
+
+
+def test_promoting_the_former_major_version_takes_more_than_yes(cluster):
     cluster.install(two_sites=True)
     interrupted_upgrade(cluster)
     lost_source(cluster)
-    assert "docs/major-upgrade.md#if-a-site-is-lost" in cluster.run(cluster.remedy)[1]
+    code, output = cluster.run(f"{cluster.remedy} --yes --force --accept-loss")
+    assert code == 1
+    assert "possible data loss: PostgreSQL 16 lacks" in output
 
 
 def test_ignoring_an_unfinished_operation_takes_more_than_yes(cluster):
@@ -296,6 +317,16 @@ def test_a_missing_declaration_is_found(cluster, monkeypatch, command, declarati
         monkeypatch.setitem(fields, name, {each for each in fields[name] if each.name != declaration})
     with pytest.raises(DeadEnd):
         recover(cluster, situation, fault)
+
+
+@pytest.mark.parametrize("situation", [upgrade, consensus_migration])
+def test_a_refused_rebuild_is_found(cluster, monkeypatch, situation):
+    fields = vars(declared_needs("consensus rebuild"))
+    monkeypatch.setitem(
+        fields, "runs_despite", fields["runs_despite"] - {Situation[situation.__name__.upper()]}
+    )
+    with pytest.raises(DeadEnd):
+        test_a_lost_quorum_can_be_rebuilt(cluster, situation)
 
 
 def test_an_edit_that_refuses_fencing_is_found(cluster, monkeypatch):

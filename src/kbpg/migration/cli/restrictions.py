@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from kbpg.errors import Refused
 from kbpg.migration.services.state import (
     CUTTING_OVER,
@@ -13,6 +15,7 @@ from kbpg.migration.services.state import (
 )
 from kbpg.needs import Effect, Needs, Situation
 from kbpg.session.checks import upgrade_refusal
+from kbpg.session.unfinished import require_consent_to_ignore
 from kbpg.sites.services.state import site_name
 from kbpg.workflow import OpeningSession
 
@@ -34,17 +37,24 @@ def check_command(opening: OpeningSession, needs: Needs) -> None:
     if needs.is_refused_by(Situation.UPGRADE):
         raise upgrade_refusal(opening.command)
     if state.role == STANDBY:
-        _check_at_standby(state, site_name(opening.context.inventory), needs)
+        _check_at_standby(opening, state, needs)
 
 
-def _check_at_standby(state: Upgrade, name: str, needs: Needs) -> None:
+def _check_at_standby(opening: OpeningSession, state: Upgrade, needs: Needs) -> None:
     """The nodes of the new version ignore this site, so they would not stop accepting writes after its promotion."""
     if state.may_have_cut_over and Effect.CHANGES_SITE_ROLE in needs.effects:
-        raise Refused(
-            f"site {name} has PostgreSQL {state.old.major}, and may lack the commits of {state.new.major}; "
-            "nothing was changed",
-            hint=f"run kbpg upgrade finish or kbpg upgrade undo; {SOURCE_LOST}",
+        name = site_name(opening.context.inventory)
+        problem = (
+            f"site {name} has PostgreSQL {state.old.major}, and may lack the commits of {state.new.major}"
         )
+        if Effect.RESTORES_PRIMARY not in needs.effects:
+            raise Refused(
+                f"{problem}; nothing was changed",
+                hint=f"run kbpg upgrade finish or kbpg upgrade undo; {SOURCE_LOST}",
+            )
+        loss = replace(state, serving=state.old.major).describe_takeover()
+        alternative = f"the backups of PostgreSQL {state.new.major} may have more; {SOURCE_LOST}"
+        require_consent_to_ignore(opening.options, opening.say, problem, loss, alternative)
     # The state here may be outdated, or the data half removed
     if state.phase in (CUTTING_OVER, FINISHING) and needs.is_refused_by(Situation.INTERRUPTED_UPGRADE):
         option = "finish" if state.phase == FINISHING else f"--to {state.new.major}"

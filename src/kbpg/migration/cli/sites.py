@@ -12,6 +12,7 @@ from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
 from kbpg.migration.cli.restrictions import SOURCE_LOST
+from kbpg.migration.operations.recovery import describe_separation
 from kbpg.migration.operations.standby_state import Standby
 from kbpg.migration.services.state import STANDBY, Upgrade, find_upgrade, read_state_files
 from kbpg.needs import Needs
@@ -41,9 +42,14 @@ def _is_standby(runtime: Runtime, other: Runtime) -> bool:
 
 
 def order_sites(own: Runtime, other: Runtime) -> UpgradeSites:
-    """Raises `Refused` if only the standby is known to take part in an upgrade."""
+    """Raises `Refused` if only the standby is known to take part in an upgrade, or if it has taken over."""
     source, follower = (other, own) if _is_standby(own, other) else (own, other)
     found = UpgradeSites(source, _read_state(source), standby := Standby(follower))
+    if standby.state and standby.state.lossy:
+        raise Refused(
+            f"site {standby.cluster.name} was promoted after the cutover, which has ended the upgrade",
+            hint=describe_separation(follower, standby.state),
+        )
     if standby.state and not found.state:
         raise Refused(
             f"site {SiteCluster(source).name} is unreachable, or has no record of the upgrade",

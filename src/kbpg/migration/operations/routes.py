@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 
 from kbpg.cluster.switchover import ProxyWriteProbe
 from kbpg.engine.model import Runtime
@@ -20,6 +21,10 @@ WRITE_TIMEOUT = 30.0
 _SWITCH_ROUTES = load_host_script("switch-routes.sh")
 
 
+def _map_command(major: int) -> str:
+    return f"set map /etc/haproxy/{ROUTING_MAP} {routing_map_entry(major)}"
+
+
 def _route_commands(sides: Sides, major: int, primary: str, proxy: str) -> str:
     """Return the commands that make this proxy route to the cluster without waiting for health checks."""
     others = [host.name for host in sides.inventory.db if host.name not in sides.state.side(major).hosts]
@@ -27,7 +32,7 @@ def _route_commands(sides: Sides, major: int, primary: str, proxy: str) -> str:
     if sides.standby and not sides.inventory.is_proxy(proxy):
         other_replicas = sides.standby.runtime.context.db_names if major == sides.state.new.major else []
     servers = [*(f"primary/{name}" for name in others), *(f"replicas/{name}" for name in other_replicas)]
-    commands = [f"set map /etc/haproxy/{ROUTING_MAP} {routing_map_entry(major)}"]
+    commands = [_map_command(major)]
     for server in servers:
         commands += [f"set server {server} health down", f"shutdown sessions server {server}"]
     return ";".join(commands + [f"set server primary/{primary} health up"] * bool(primary))
@@ -43,11 +48,21 @@ def _connected_proxies(runtime: Runtime) -> list[str]:
 
 def route_to(sides: Sides, major: int, primary: str = "") -> None:
     """Route every reachable proxy to the cluster of this version. Raises `HostError` only if that works on none."""
-    runtime, entry = sides.with_all_proxies(major), f"{routing_map_entry(major)}\n".encode()
+    _route(sides.with_all_proxies(major), major, partial(_route_commands, sides, major, primary))
+
+
+def route_to_own_version(runtime: Runtime) -> None:
+    """Like `route_to`, when the other version is lost. The health checks find the primary."""
+    major = runtime.context.inventory.versions.postgresql
+    _route(runtime, major, lambda proxy: _map_command(major))
+
+
+def _route(runtime: Runtime, major: int, commands_for: Callable[[str], str]) -> None:
+    entry = f"{routing_map_entry(major)}\n".encode()
     script = 'echo "$0" | socat -t 2 - /run/haproxy/admin.sock'
 
     def route(name: str) -> HostError | None:
-        commands = _route_commands(sides, major, primary, name)
+        commands = commands_for(name)
         try:
             runtime.hosts[name].write(_map_path(runtime), entry, owner=OWNER, mode=HAPROXY_CONFIG_MODE)
             runtime.hosts[name].run(["docker", "exec", HAPROXY, "sh", "-c", script, commands])

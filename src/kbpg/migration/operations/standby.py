@@ -1,7 +1,7 @@
 """A standby site's part in an upgrade. It follows the old cluster until the end, so an undo needs no clone.
 
-Its proxies are routed with the source's (`routes.py`), and `cli/restrictions.py` keeps it from being promoted once
-the new version may have commits.
+Its proxies are routed with the source's (`routes.py`), and `cli/restrictions.py` takes consent for its promotion
+once the new version may have commits.
 """
 
 from __future__ import annotations

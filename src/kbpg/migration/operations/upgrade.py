@@ -32,7 +32,7 @@ from kbpg.migration.agent.messages import (
     Resync,
     StopFollowing,
 )
-from kbpg.migration.operations import cutover, nodes, routes, settings
+from kbpg.migration.operations import cutover, nodes, recovery, routes, settings
 from kbpg.migration.operations import standby as standby_site
 from kbpg.migration.operations.cutover import Waits
 from kbpg.migration.operations.settings import new_side, present_side
@@ -259,7 +259,7 @@ def _replace_lost_slots(sides: Sides) -> None:
 def resync(sides: Sides) -> None:
     """Make the other cluster equal to the serving one, and let it follow again. Safe to repeat."""
     sides.begin(UpgradePhase.STOP_FOLLOWING)
-    await_primary(sides.other)
+    recovery.ensure_other_primary(sides)
     sides.update_subscriptions()
     sides.call_for_both(StopFollowing(sides.link))
     _replace_lost_slots(sides)

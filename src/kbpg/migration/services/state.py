@@ -139,6 +139,14 @@ class Upgrade:
     def other_side(self) -> Side:
         return self.new if self.serving == self.old.major else self.old
 
+    def describe_takeover(self) -> str:
+        """Return the risk of opening the serving version without a cutover."""
+        return (
+            f"possible data loss: PostgreSQL {self.serving} lacks the commits that it had not received from "
+            f"{self.other_side.major} and all changes to roles there, and sequences that belong to no column may "
+            f"repeat values; the hosts of {self.other_side.major} would accept writes too if they started again"
+        )
+
     def side(self, major: int) -> Side:
         return self.old if major == self.old.major else self.new
 

@@ -14,7 +14,8 @@ from kbpg.credentials.model import NODE_SECRETS
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
 from kbpg.inventory.topology import SiteRole
-from kbpg.needs import ANY_OUTAGE, ANY_SITE, READ_FOR_DIAGNOSIS, Access, Effect, Needs
+from kbpg.needs import ANY_OUTAGE, ANY_SITE, READ_FOR_DIAGNOSIS, Access, Effect, Needs, Situation
+from kbpg.operations.hooks import plan_recovery
 from kbpg.sites.cli.sessions import open_sites
 from kbpg.sites.operations import promotion, replay
 from kbpg.sites.operations.cluster import SiteCluster
@@ -22,7 +23,7 @@ from kbpg.wal import format_lsn
 
 PROMOTE_NEEDS = Needs(
     Access.OPERATE,
-    runs_despite=ANY_SITE | ANY_OUTAGE,
+    runs_despite={*ANY_SITE, *ANY_OUTAGE, Situation.INTERRUPTED_UPGRADE},
     effects={Effect.RESTORES_PRIMARY, Effect.CHANGES_SITE_ROLE},
     secrets=NODE_SECRETS,
 )
@@ -44,13 +45,16 @@ def promote(
     options.ignore_unfinished = ignore_unfinished
     with open_sites(options, "site promote", PROMOTE_NEEDS, READ_FOR_DIAGNOSIS) as (console, own, other):
         promotion.require_no_writes(other, own)
+        recovery = plan_recovery(own.runtime, lambda hooks: hooks.for_site_promotion)
         if own.read_state().role == SiteRole.SOURCE:
             leader = own.await_writable()
         else:
             _confirm_promotion(options, console, own, other, force=force, accept_loss=accept_loss)
             console.show_spinner("promoting")
             mark_slots_lost(own.runtime, own.read()[0])
-            leader = promotion.promote(own, other)
+            leader = promotion.promote(own, other, recovery)
+        recovery.finish()
+        rejoin = f"when site {other.name} returns: {other.command('site', 'rejoin')}"
         inventory = own.runtime.context.inventory
         replayed = replay.read_replayed(own, leader)
         last_commit = replayed.last_commit.isoformat() if replayed.last_commit else None
@@ -58,7 +62,7 @@ def promote(
             Line(f"site {own.name} is the source, and {leader} accepts writes", Style.GOOD),
             Line(replayed.describe()),
             Line(f"point the applications at this site: {own.command('uri')}", Style.HINT),
-            Line(f"when site {other.name} returns: {other.command('site', 'rejoin')}", Style.HINT),
+            Line(recovery.next_step or rejoin, Style.HINT),
             *(Line(text, Style.HINT) for text in describe_slot_resets(inventory, inventory.slot_names)),
         ]
         console.report(

@@ -6,6 +6,8 @@ from datetime import UTC, datetime, timedelta
 
 from kbpg.cluster.replicas import recovery_state_fact
 from kbpg.errors import Refused
+from kbpg.operations.hooks import Recovery
+from kbpg.services.patroni import NodeFact
 from kbpg.sites.operations.cluster import SiteCluster, next_epoch
 from kbpg.sites.operations.replay import Replayed
 from kbpg.sites.services.state import SiteReport
@@ -22,6 +24,18 @@ def require_no_writes(other: SiteCluster, own: SiteCluster) -> None:
         raise Refused(
             f"site {other.name} accepts writes; nothing was changed",
             hint=f"run {own.command('site', *remedy)}, or power its db hosts off first",
+        )
+
+
+def require_stopped(other: SiteCluster) -> None:
+    """Raise `Refused` if a node there could still become a primary. For a site that would not fence itself."""
+    context = other.runtime.context
+    node = NodeFact(context.inventory.ports.patroni)
+    facts = other.runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
+    if running := [name for name in context.db_names if facts.get_or_none(node, name)]:
+        raise Refused(
+            f"Patroni is running on {', '.join(running)} at site {other.name}, which would not fence itself",
+            hint=f"repair that site with {other.command('diagnose')}, or power its db hosts off",
         )
 
 
@@ -46,8 +60,11 @@ def describe_loss(other: str, state: SiteReport, replayed: Replayed) -> list[str
     return lines
 
 
-def promote(own: SiteCluster, other: SiteCluster) -> str:
+def promote(own: SiteCluster, other: SiteCluster, recovery: Recovery) -> str:
     """Return the new primary."""
     require_no_writes(other, own)  # the prompt has no time limit
+    if recovery.loss:
+        require_stopped(other)
+    recovery.begin()
     own.make_source(next_epoch(*own.reports().values(), own.read_state()))
     return own.await_writable()
