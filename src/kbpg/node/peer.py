@@ -32,6 +32,12 @@ def fetch_report(host: str, timeout: float, port: int, ca_file: str) -> Report:
         return dict(json.load(connection.getresponse()))
 
 
+def _concerns(report: Report, identifier: str | None) -> bool:
+    """The new version of an upgrade has its own system identifier, but must yield to a promotion all the same."""
+    overrides_upgrade = report.get("overrides") == report["epoch"] and not report["standby"]
+    return overrides_upgrade or report["identifier"] == identifier or not identifier
+
+
 class Peer:
     """What this node knows about the other site."""
 
@@ -53,12 +59,12 @@ class Peer:
     def poll(
         self, hosts: Sequence[str], fetch: Callable[[str, float], Report], identifier: str | None
     ) -> None:
-        """Query its leader, or else all nodes. Those with another system identifier are ignored."""
+        """Query its leader, or else all nodes. Those of another cluster are ignored."""
 
         def is_leader(host: str) -> bool:
             try:
                 report = fetch(host, TIMEOUT if self.checked else FIRST_TIMEOUT)
-                ours = report["identifier"] == identifier or not identifier
+                ours = _concerns(report, identifier)
             except (OSError, ValueError, TypeError, KeyError, http.client.HTTPException):
                 ours = False
             if not ours:

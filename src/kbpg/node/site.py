@@ -4,6 +4,7 @@ A site is the standby while its dynamic configuration has `standby_cluster`. The
 
     epoch          grows with each promotion of a site; 0 for the first source, -1 for a new standby
     superseded_by  the higher epoch with which the other site was seen
+    overrides      the epoch of a promotion that also supersedes the new version of the other site's upgrade
     expects        on the standby: it promotes itself, with this epoch, once it has the source's shutdown checkpoint
     releasing      on the former source: the epoch that it has shut down for
     cancelled      the last value of `expects` that was withdrawn

@@ -36,7 +36,7 @@ class SiteIdentity:
 class Recovery:
     """What an operation in progress adds to a command that provides a primary, which then works on `runtime`.
 
-    With a `loss`, it takes over from a cluster that would not fence itself, which needs the user's consent. `begin`
+    With a `loss`, it takes over from a cluster that may have more commits, which needs the user's consent. `begin`
     precedes the first change, and `finish` follows the promotion.
     """
 

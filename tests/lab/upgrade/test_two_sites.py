@@ -2,6 +2,8 @@
 
 import pytest
 from tests.lab import site_upgrade as steps
+from tests.lab.backups import until
+from tests.lab.layouts import power
 
 pytestmark = pytest.mark.timeout(1500)
 
@@ -23,3 +25,33 @@ def test_a_live_upgrade_and_its_undo_lose_no_row(bare):
         steps.finish(source, standby, clients)
         steps.assert_delayed_replica_is_behind(source)
         steps.switch_sites_and_back_up(source, standby, clients)
+
+
+def test_a_promotion_after_the_cutover_fences_the_new_version(bare):
+    source, standby = sites = steps.install_for_live_upgrade(bare, replica_only=True)
+    table = source.create_table(1)
+    with steps.writing_at_both(sites) as clients:
+        steps.cut_over(source, standby, clients)
+    for host in source.db:
+        power("kill", host)
+
+    assert "--ignore-unfinished" in standby.fails("site", "promote", "--force")
+    standby.json("site", "promote", "--force", "--ignore-unfinished")
+    standby.insert(table, 2)
+    assert standby.query(steps.VERSION, 6432) == 16
+
+    for host in source.db:
+        power("start", host)
+    until(
+        lambda: list(source.roles().values()) == ["demoted"] * len(source.db),
+        120,
+        "both versions to be fenced",
+    )
+    assert not any(steps.query_node(source, host, "select 1") for host in source.db)
+
+    for host in source.db:
+        source.sh(host, "docker ps -aq | xargs docker rm -f")
+    standby.edited(standby.inventory, lambda settings: settings.pop("site"))
+    standby.apply()
+    standby.create_table(1)
+    steps.await_rows(standby, table, [1, 2])

@@ -127,7 +127,7 @@ def test_a_promoted_standby_is_opened_and_never_routed_back(sites, monkeypatch):
 
 
 def test_the_standby_is_not_promoted_while_the_new_version_could_elect_a_primary(sites):
-    with pytest.raises(Refused, match="would not fence itself"):
+    with pytest.raises(Refused, match="could still accept writes"):
         promotion.promote(
             SiteCluster(sites.standby_site()), SiteCluster(sites.runtime()), plan_promotion(sites)
         )

@@ -183,7 +183,7 @@ def test_the_check_announces_each_gap_with_an_estimate(sites, monkeypatch, capsy
         "reports serves no reads from the cutover until it has been cloned, about 21 min later",
         "late cannot restore anything from the cutover until it has been cloned, about 32 min later; "
         "it has its full delay after another 60 min",
-        "site far cannot be promoted from the cutover until kbpg upgrade finish has cloned it, "
+        "site far cannot be promoted safely from the cutover until kbpg upgrade finish has cloned it, "
         "which takes about 21 min; its reads are forwarded meanwhile",
     ]
 

@@ -41,7 +41,6 @@ def check_command(opening: OpeningSession, needs: Needs) -> None:
 
 
 def _check_at_standby(opening: OpeningSession, state: Upgrade, needs: Needs) -> None:
-    """The nodes of the new version ignore this site, so they would not stop accepting writes after its promotion."""
     if state.may_have_cut_over and Effect.CHANGES_SITE_ROLE in needs.effects:
         name = site_name(opening.context.inventory)
         problem = (

@@ -54,7 +54,7 @@ def describe_separation(promoted: Runtime, state: Upgrade) -> str:
     if promoted.context.declared.versions.postgresql != state.old.major:
         edits += " and revert the changes that kbpg upgrade finish has made there"
     return (
-        f"the other site cannot rejoin, and must stay off until its data is erased; {edits}, "
+        f"the other site cannot rejoin, so erase or delete its db hosts first; {edits}, "
         f"then run {format_kbpg_command(path, 'apply-all')}"
     )
 

@@ -53,8 +53,8 @@ def _standby_gap(inventory: Inventory, state: Upgrade) -> str:
     standby = inventory if state.role == STANDBY else peer_of(inventory)
     reads = "are forwarded" if standby.haproxy.read_fallback == "primary" else "fail"
     gap = (
-        f"site {site_name(standby)} cannot be promoted from the cutover until kbpg upgrade finish has cloned it, "
-        f"which takes {_estimate(state, 2)}; its reads {reads} meanwhile"
+        f"site {site_name(standby)} cannot be promoted safely from the cutover until kbpg upgrade finish "
+        f"has cloned it, which takes {_estimate(state, 2)}; its reads {reads} meanwhile"
     )
     delayed = ", ".join(standby.topology.delayed)
     return f"{gap}, and the delay of {delayed} builds up from then" if delayed else gap

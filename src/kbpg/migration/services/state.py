@@ -144,7 +144,7 @@ class Upgrade:
         return (
             f"possible data loss: PostgreSQL {self.serving} lacks the commits that it had not received from "
             f"{self.other_side.major} and all changes to roles there, and sequences that belong to no column may "
-            f"repeat values; the hosts of {self.other_side.major} would accept writes too if they started again"
+            f"repeat values; the hosts of {self.other_side.major} must stay off"
         )
 
     def side(self, major: int) -> Side:

@@ -28,13 +28,13 @@ def require_no_writes(other: SiteCluster, own: SiteCluster) -> None:
 
 
 def require_stopped(other: SiteCluster) -> None:
-    """Raise `Refused` if a node there could still become a primary. For a site that would not fence itself."""
+    """Raise `Refused` if a node there could still become a primary. This site does not wait for another version."""
     context = other.runtime.context
     node = NodeFact(context.inventory.ports.patroni)
     facts = other.runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
     if running := [name for name in context.db_names if facts.get_or_none(node, name)]:
         raise Refused(
-            f"Patroni is running on {', '.join(running)} at site {other.name}, which would not fence itself",
+            f"Patroni is running on {', '.join(running)} at site {other.name}, which could still accept writes",
             hint=f"repair that site with {other.command('diagnose')}, or power its db hosts off",
         )
 
@@ -63,8 +63,10 @@ def describe_loss(other: str, state: SiteReport, replayed: Replayed) -> list[str
 def promote(own: SiteCluster, other: SiteCluster, recovery: Recovery) -> str:
     """Return the new primary."""
     require_no_writes(other, own)  # the prompt has no time limit
+    epoch = next_epoch(*own.reports().values(), own.read_state())
     if recovery.loss:
         require_stopped(other)
+        own.record(overrides=epoch)
     recovery.begin()
-    own.make_source(next_epoch(*own.reports().values(), own.read_state()))
+    own.make_source(epoch)
     return own.await_writable()
