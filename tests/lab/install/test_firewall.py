@@ -12,7 +12,7 @@ from kbpg.resources.firewall import _LOAD_SCRIPT, GUARD_FILE_PREFIX
 SSH = {(host, 22) for host in HOSTS}
 DIRECT = {(host, 5432) for host in DB}
 """Open to this machine because of `direct_from`."""
-DB_PORTS = {(host, port) for host in DB for port in (5432, 7000, 8008)}
+DB_PORTS = {(host, port) for host in DB for port in (2379, 2380, 5432, 8008)}
 PROXY_PORTS = {(host, port) for host in PROXIES for port in (5432, 5433, 6432, 8404)}
 ALL_PORTS = SSH | DB_PORTS | PROXY_PORTS
 
@@ -27,7 +27,7 @@ def test_firewall_admits_only_listed_clients_even_after_a_reboot_or_manual_chang
     assert cluster.started() != started
     assert open_ports(cluster) == SSH | DIRECT
 
-    cluster.sh(DB[1], "nft insert rule inet kbpg input tcp dport 7000 accept")
+    cluster.sh(DB[1], "nft insert rule inet kbpg input tcp dport 2380 accept")
     check_that_unconfirmed_rules_are_removed(cluster, DB[2])
     assert cluster.changed(run(cluster, "plan", "--json", code=3)) == {
         (DB[1], "firewall"),
