@@ -42,12 +42,7 @@ def test_a_promotion_after_the_cutover_fences_the_new_version(bare):
 
     for host in source.db:
         power("start", host)
-    until(
-        lambda: list(source.roles().values()) == ["demoted"] * len(source.db),
-        120,
-        "both versions to be fenced",
-    )
-    assert not any(steps.query_node(source, host, "select 1") for host in source.db)
+    until(lambda: is_fenced(source), 120, "both versions to be fenced")
 
     for host in source.db:
         source.sh(host, "docker ps -aq | xargs docker rm -f")
@@ -55,3 +50,11 @@ def test_a_promotion_after_the_cutover_fences_the_new_version(bare):
     standby.apply()
     standby.create_table(1)
     steps.await_rows(standby, table, [1, 2])
+
+
+def is_fenced(site):
+    """A replica whose start was under way may run until Patroni's next cycle."""
+    roles = site.roles()
+    in_recovery = [steps.query_node(site, host, "select pg_is_in_recovery()") for host in roles]
+    assert "f" not in in_recovery
+    return list(roles.values()) == ["demoted"] * len(site.db) and not any(in_recovery)
