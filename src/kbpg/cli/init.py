@@ -74,7 +74,8 @@ def init(
         ),
     ] = None,
     consensus: Annotated[
-        NewConsensus, typer.Option("--consensus", help="Where Patroni keeps the leader lock.")
+        NewConsensus,
+        typer.Option("--consensus", case_sensitive=False, help="Where Patroni keeps the leader lock."),
     ] = NewConsensus.ETCD,
 ) -> None:
     """Write an inventory with your hosts and a comment on every setting.

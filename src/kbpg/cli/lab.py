@@ -34,7 +34,8 @@ def up(
         int | None, typer.Option(help="PostgreSQL version: 16 (the default), 17, 18 or 19.", metavar="MAJOR")
     ] = None,
     consensus: Annotated[
-        NewConsensus | None, typer.Option(help="Where Patroni keeps the leader lock; etcd for a new lab.")
+        NewConsensus | None,
+        typer.Option(case_sensitive=False, help="Where Patroni keeps the leader lock; etcd for a new lab."),
     ] = None,
     profile: Annotated[
         str | None,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Annotated, ClassVar, Literal
 
-from pydantic import AfterValidator, BeforeValidator, Field, PrivateAttr, WithJsonSchema
+from pydantic import AfterValidator, Field, PrivateAttr, WithJsonSchema
 
 from kbpg.inventory.document import format_value
 from kbpg.inventory.hba import parse_record
@@ -18,7 +18,6 @@ from kbpg.inventory.types import (
     Section,
     SshPort,
     Text,
-    yaml_boolean_to_str,
 )
 
 ROLE_PLACEHOLDER = "{role}"
@@ -54,7 +53,7 @@ class RoleAccess(Section):
 
     word: ClassVar[str] = "method"
 
-    method: Annotated[Literal["scram", "cert", "ldap"], BeforeValidator(yaml_boolean_to_str)] = Field(
+    method: Literal["scram", "cert", "ldap"] = Field(
         "scram",
         description="scram: the role's password; cert: a certificate from kbpg access issue, only through PgBouncer; "
         "ldap: the password in access.ldap's directory, not through PgBouncer",

@@ -19,7 +19,6 @@ from kbpg.inventory.types import (
     LocalPath,
     Section,
     Text,
-    yaml_boolean_to_str,
 )
 
 DAY = 86400
@@ -99,7 +98,7 @@ REPOSITORY_KEYS: Mapping[str, tuple[tuple[str, ...], tuple[str, ...]]] = Mapping
 class Repository(Section):
     """A repository for backups and archived WAL."""
 
-    type: Annotated[Kind, BeforeValidator(yaml_boolean_to_str)] = Field(
+    type: Kind = Field(
         description="kind of storage: host, a proxy's disk, over TLS; directory, a directory shared by all db hosts; "
         "sftp, an SFTP server; s3, Amazon S3 or a compatible store; azure, Azure Blob Storage; gcs, Google Cloud "
         "Storage"

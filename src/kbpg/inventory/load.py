@@ -98,6 +98,8 @@ def translate_pydantic_error(error: ErrorDetails, root: Node) -> InventoryProble
     # pydantic appends this marker to the location of an invalid mapping key
     loc = error["loc"][:-1] if error["loc"][-1:] == ("[key]",) else error["loc"]
     loc = resolve_shorthand_path(loc, root)
+    if loc[-1:] == (0,) and root.find(loc)[1] is None:  # a single entry without brackets
+        loc = loc[:-1]
     return root.problem_at(loc, _format_error_message(error, loc, root.find(loc)[1]))
 
 

@@ -21,6 +21,7 @@ TIMER_MINUTES = 10
 Weekday = Literal["mon", "tue", "wed", "thu", "fri", "sat", "sun"]
 Task = Literal["certificates", "images", "packages", "reboots"]
 WEEKDAYS: tuple[Weekday, ...] = get_args(Weekday)
+_DAY_NAMES = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 TASKS: tuple[Task, ...] = get_args(Task)
 """In the order in which they run."""
 
@@ -49,13 +50,19 @@ def _validate_time_zone(name: str) -> str:
     return name
 
 
-def _reject_empty_list(value: Any) -> Any:
+def _abbreviate_day(value: Any) -> Any:
+    return value[:3].lower() if isinstance(value, str) and value.lower() in _DAY_NAMES else value
+
+
+def _parse_entries(value: Any) -> Any:
+    """A single entry needs no brackets."""
     if value in ([], ()):
         raise ValueError("expected at least one entry; to turn maintenance off, remove the section")
-    return value
+    return [value] if isinstance(value, str) else value
 
 
-_NotEmpty = BeforeValidator(_reject_empty_list)
+_Day = Annotated[Weekday, BeforeValidator(_abbreviate_day)]
+_OneOrMore = BeforeValidator(_parse_entries)
 
 
 @dataclass(frozen=True)
@@ -70,7 +77,7 @@ class Window:
 class Maintenance(Section):
     """When `kbpg maintenance run` may work, and what it does."""
 
-    days: Annotated[tuple[Weekday, ...], Field(strict=False), _NotEmpty] = Field(
+    days: Annotated[tuple[_Day, ...], Field(strict=False), _OneOrMore] = Field(
         description="days on which a window starts, such as [sun]"
     )
     start: Annotated[str, BeforeValidator(_parse_time_of_day)] = Field(
@@ -88,7 +95,7 @@ class Maintenance(Section):
         le=10 * HOUR,
         description="seconds at the end of a window in which nothing starts; allow for one rolling restart",
     )
-    tasks: Annotated[tuple[Task, ...], Field(strict=False), _NotEmpty] = Field(
+    tasks: Annotated[tuple[Task, ...], Field(strict=False), _OneOrMore] = Field(
         TASKS, description="what kbpg does when it is due; required if a restart is an outage"
     )
 

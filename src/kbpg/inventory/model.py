@@ -63,7 +63,6 @@ from kbpg.inventory.types import (
     LocalPath,
     Section,
     Text,
-    yaml_boolean_to_str,
 )
 from kbpg.local import expand_tilde
 
@@ -115,9 +114,7 @@ PLACEHOLDER_NAME_PREFIX = "unnamed_entry_of_"
 
 Target = Annotated[Text, AfterValidator(_validate_grant_target), WithJsonSchema({"type": "string"})]
 Group = Annotated[Text, AfterValidator(_validate_group_name), WithJsonSchema({"type": "string"})]
-Access = Annotated[
-    Literal["none", "connect", "read", "write", "create"], BeforeValidator(yaml_boolean_to_str)
-]
+Access = Literal["none", "connect", "read", "write", "create"]
 Setting = str | int | float | bool | tuple[str, ...] | None
 """A setting's value in the inventory; null resets the setting."""
 Settings = Annotated[
@@ -311,7 +308,7 @@ def apply_preset_defaults(value: Any) -> Any:
     if not isinstance(value, Mapping):
         return value
     name = value.get("failover", DEFAULT_PRESET)
-    preset = PRESETS.get(name) if isinstance(name, str) else None
+    preset = PRESETS.get(name.lower()) if isinstance(name, str) else None
     filled = dict(value)
     for section, keys in (preset or {}).items():
         given = filled.get(section)
@@ -324,7 +321,7 @@ def apply_preset_defaults(value: Any) -> Any:
 
 
 ConsensusName = Literal["raft", "etcd", "external-etcd"]
-Failover = Annotated[Literal["instant", "fast", "balanced", "tolerant"], BeforeValidator(yaml_boolean_to_str)]
+Failover = Literal["instant", "fast", "balanced", "tolerant"]
 
 
 METRICS_CONNECTIONS = 6
@@ -341,7 +338,7 @@ class Inventory(Section):
         "credentials/postgres.env", description="the credentials file, relative to the inventory"
     )
     versions: Versions = Field(Versions(), description="the versions to install")
-    consensus: Annotated[ConsensusName, BeforeValidator(yaml_boolean_to_str)] = Field(
+    consensus: ConsensusName = Field(
         "raft",
         description="where Patroni keeps the leader lock: raft, inside Patroni; etcd, in a container on each db "
         "host; external-etcd, in an existing etcd. apply-all migrates a running cluster (docs/etcd.md)",

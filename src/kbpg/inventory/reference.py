@@ -77,6 +77,7 @@ How values are read:
 
 - The file may be in UTF-8, or in UTF-16 or UTF-32 as some Windows editors save it, with any line endings and with or
   without a byte order mark. When `kbpg config set` changes it, it writes UTF-8 with LF.
+- Enumerated values, such as `etcd` or `sun`, may be in any letter case, and days may be written in full.
 - Sizes are bytes, or `kB`, `MB`, `GB`, `TB`, in upper or lower case. Units are multiples of 1024: `1.5GB`, `1.5 GiB`
   and `1536M` are the same. Durations are seconds, or `90s`, `30m`, `1.5h`, `1h30m`, `2 days`.
 - A number may be quoted, and may have `_` between its digits. Commas and leading zeros are rejected as ambiguous.

@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import AfterValidator, BeforeValidator, Field, PlainValidator, WithJsonSchema
+from pydantic import AfterValidator, Field, PlainValidator, WithJsonSchema
 
 from kbpg.inventory.build_args import secret_args
 from kbpg.inventory.document import (
@@ -42,7 +42,6 @@ from kbpg.inventory.types import (
     Size,
     Text,
     normalize_parameter_units,
-    yaml_boolean_to_str,
 )
 from kbpg.inventory.types import Network as ClientNetwork
 
@@ -76,9 +75,9 @@ def _validate_package_name(value: str) -> str:
 PackageName = Annotated[Text, AfterValidator(_validate_package_name), WithJsonSchema({"type": "string"})]
 ArgumentName = Annotated[str, AfterValidator(_validate_build_arg_name), WithJsonSchema({"type": "string"})]
 Network = Annotated[Text, AfterValidator(_validate_docker_network), WithJsonSchema({"type": "string"})]
-Builder = Annotated[Literal["auto", "controller", "first_db"], BeforeValidator(yaml_boolean_to_str)]
-ManagedOrReport = Annotated[Literal["managed", "report"], BeforeValidator(yaml_boolean_to_str)]
-ManagedOrOff = Annotated[Literal["managed", "off"], BeforeValidator(yaml_boolean_to_str)]
+Builder = Literal["auto", "controller", "first_db"]
+ManagedOrReport = Literal["managed", "report"]
+ManagedOrOff = Literal["managed", "off"]
 
 
 class BuildImages(Section):
@@ -196,8 +195,8 @@ class Prepare(Section):
 # --- Names, versions, timers and ports ---
 
 
-Synchronous = Annotated[Literal["quorum", "strict", "off"], BeforeValidator(yaml_boolean_to_str)]
-Listen = Annotated[Literal["host", "any"], BeforeValidator(yaml_boolean_to_str)]
+Synchronous = Literal["quorum", "strict", "off"]
+Listen = Literal["host", "any"]
 
 
 class Cluster(Section):
@@ -491,9 +490,9 @@ def parse_memory_setting(value: Parameter, unit: int) -> int | None:
 
 MB = 1024**2
 
-Fallback = Annotated[Literal["primary", "none"], BeforeValidator(yaml_boolean_to_str)]
-Balance = Annotated[Literal["leastconn", "roundrobin", "source"], BeforeValidator(yaml_boolean_to_str)]
-Isolation = Annotated[Literal["idle", "strict"], BeforeValidator(yaml_boolean_to_str)]
+Fallback = Literal["primary", "none"]
+Balance = Literal["leastconn", "roundrobin", "source"]
+Isolation = Literal["idle", "strict"]
 
 Parameters = dict[
     Annotated[str, PlainValidator(validate_parameter_name), WithJsonSchema({"type": "string"})],
@@ -741,7 +740,7 @@ class Tls(Section):
 
     word: ClassVar[str] = "mode"
 
-    mode: Annotated[Mode, BeforeValidator(yaml_boolean_to_str)] = Field(
+    mode: Mode = Field(
         DEFAULT_MODE,
         description="off: TLS is not required, passwords use SCRAM, and data is sent unencrypted; require: every "
         "connection is encrypted and verified",

@@ -21,7 +21,7 @@ from pydantic import (
 )
 
 from kbpg.inventory import document
-from kbpg.inventory.document import SIZE_UNITS, Yaml11Boolean, ZeroPaddedNumber, format_value
+from kbpg.inventory.document import SIZE_UNITS, ZeroPaddedNumber, format_value
 
 # --- Reserved certificate names ---
 
@@ -193,11 +193,6 @@ def _coerce_milliseconds(value: Any) -> Any:
             )
         return int(found * 1000)
     return value
-
-
-def yaml_boolean_to_str(value: Any) -> Any:
-    """Convert an unquoted yes, no, on or off to a plain string, for keys that have it among their choices."""
-    return str(value) if isinstance(value, Yaml11Boolean) else value
 
 
 def _require_boolean_or_auto(value: Any) -> Any:
@@ -411,13 +406,17 @@ class Section(BaseModel):
     @classmethod
     def _normalize_input(cls, value: Any) -> Any:
         if cls.word and isinstance(value, (str, int, float)):
-            return {cls.word: value}
+            value = {cls.word: value}
         if not isinstance(value, dict):
             return {} if value is None else value
-        kinds = _scalar_field_types(cls)
-        return {
-            key: _coerce_scalar(kinds[key], each) if key in kinds else each for key, each in value.items()
-        }
+        normalized = dict(value)
+        for key, kind in _scalar_field_types(cls).items():
+            if key in value:
+                normalized[key] = _coerce_scalar(kind, value[key])
+        for key, choices in field_choices(cls).items():
+            if key in value:
+                normalized[key] = _match_choice(choices, normalized[key])
+        return normalized
 
 
 _Plain = type[bool] | type[int] | type[float]
@@ -433,6 +432,27 @@ def _scalar_field_types(model: type[Section]) -> dict[str, _Plain]:
             if kind in kinds and str not in kinds:
                 found[name] = kind
     return found
+
+
+@cache
+def field_choices(model: type[Section]) -> dict[str, tuple[str, ...]]:
+    """Return the enumerated values of each field that has any, for itself or for the items of its list."""
+    found = {name: tuple(_literals_in(field.annotation)) for name, field in model.model_fields.items()}
+    return {name: choices for name, choices in found.items() if choices}
+
+
+def _literals_in(annotation: Any) -> Iterator[str]:
+    for inner in get_args(annotation):
+        yield from [inner] if get_origin(annotation) is Literal else _literals_in(inner)
+
+
+def _match_choice(choices: tuple[str, ...], value: object) -> object:
+    """Ignore letter case. An unquoted yes, no, on or off counts as text."""
+    if isinstance(value, list):
+        return [_match_choice(choices, item) for item in value]
+    if not isinstance(value, str):
+        return value
+    return value.lower() if value.lower() in choices else str(value)
 
 
 def _unwrap_annotation(annotation: Any) -> Iterator[Any]:

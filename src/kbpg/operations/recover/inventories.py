@@ -125,7 +125,7 @@ class _Site:
         if loc[0] == "site":
             return self.shared_path if loc == SHARED_KEY else self.peer_path
         if loc[0] == "backup":
-            kind = str(root.nearest((*loc[:-1], "type")).value)
+            kind = str(root.nearest((*loc[:-1], "type")).value).lower()
             return credentials / Path(repository_file_name(kind, str(loc[-1]))).name
         if loc in _SITE_FILE_NAMES:
             prefix = f"{self.path.parent.name}-" if self.peer_path and file == self.path else ""

@@ -1,7 +1,7 @@
 cluster: {name: keybuzz}
 backup:
   repositories:
-    - {type: S3, bucket: backups}
+    - {type: S4, bucket: backups}
     - {path: /srv/backup}
     - nas
   at: []
