@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import math
 import os
 import sys
 import threading
@@ -161,7 +160,9 @@ def serve_status(options: Options, port: int, every: float) -> int:
     """
     from kbpg.report.http_server import serve_page
 
-    turn, made = threading.Lock(), [(-math.inf, "")]
+    turn = threading.Lock()
+    status: ClusterStatus | None = None
+    collected_at = 0.0
     with (
         contextlib.suppress(KeyboardInterrupt),
         _open_status_session(options, "status --serve") as (console, session),
@@ -169,15 +170,14 @@ def serve_status(options: Options, port: int, every: float) -> int:
     ):
         sections = PageSections(session.context)
 
-        def render_page() -> str:
+        def render_page(has_token: bool) -> str:
+            nonlocal status, collected_at
             with turn:
-                at, text = made[0]
-                if time.monotonic() - at < every:
-                    return text
-                status = _collect(session, *links.connected_and_lost_hosts())
-                text = _render_page(status, sections.latest(links.connected_hosts), options, every)
-                made[0] = time.monotonic(), text
-                return text
+                if status is None or time.monotonic() - collected_at >= every:
+                    status = _collect(session, *links.connected_and_lost_hosts())
+                    collected_at = time.monotonic()
+                shown = sections.latest(links.connected_hosts) if has_token else sections.withheld()
+                return _render_page(status, shown, options, every)
 
         serve_page(
             render_page,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from base64 import b64encode
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -22,7 +23,10 @@ _CONTENT_SECURITY_POLICY = (
     "default-src 'none'; style-src 'unsafe-inline'; img-src data:; frame-ancestors 'none'; script-src "
 )
 
-PageRenderer = Callable[[], str]
+TOKEN_PREFIX = "/?token="  # noqa: S105
+
+PageRenderer = Callable[[bool], str]
+"""Its argument is whether the request has the token. Every local user can connect, but only one sees the URL."""
 
 
 def _content_security_policy(scripts: Sequence[str]) -> str:
@@ -40,9 +44,10 @@ class _Handler(BaseHTTPRequestHandler):
     server_version, sys_version = "kbpg", ""
     timeout = REQUEST_TIMEOUT
 
-    def __init__(self, page: PageRenderer, policy: str, *args: Any) -> None:
+    def __init__(self, page: PageRenderer, policy: str, token: str, *args: Any) -> None:
         self._page = page
         self._policy = policy
+        self._token = token
         super().__init__(*args)
 
     def do_GET(self) -> None:
@@ -50,11 +55,12 @@ class _Handler(BaseHTTPRequestHandler):
         names = [value.rpartition(":")[0] or value for value in self.headers.get_all("Host", ())]
         if len(names) != 1 or names[0].lower() not in ALLOWED_HOST_NAMES:
             self._respond(HTTPStatus.MISDIRECTED_REQUEST, f"invalid Host header: use {LOOPBACK}\n")
-        elif self.path != "/":
+        elif self.path != "/" and not self.path.startswith(TOKEN_PREFIX):
             self._respond(HTTPStatus.NOT_FOUND, "not found: the status page is at /\n")
         else:
+            token = self.path.removeprefix(TOKEN_PREFIX)
             try:
-                text = self._page()
+                text = self._page(secrets.compare_digest(token.encode(), self._token.encode()))
             except KbpgError as error:
                 self._respond(HTTPStatus.SERVICE_UNAVAILABLE, "\n".join(error.lines()) + "\n")
             else:
@@ -68,6 +74,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_header("Content-Length", str(len(body)))
         self.send_header("Content-Security-Policy", self._policy)
         self.send_header("X-Content-Type-Options", "nosniff")
+        self.send_header("Referrer-Policy", "no-referrer")
         self.send_header("Cache-Control", "no-store")
         self.end_headers()
         self.wfile.write(body)
@@ -81,17 +88,19 @@ def serve_page(
 ) -> None:
     """Serve the page on the loopback interface until an exception, such as KeyboardInterrupt.
 
-    `ready` is called with the URL once the server is listening. Port 0 picks a free port. Raises `UsageError` if the
-    port cannot be bound.
+    `ready` is called with the URL once the server is listening. It has a token if the page has sections, which may
+    show statements. Port 0 picks a free port. Raises `UsageError` if the port cannot be bound.
     """
     policy = _content_security_policy(page_scripts(section_names))
+    token = secrets.token_hex(16)
     try:
-        server = _Server((LOOPBACK, port), partial(_Handler, page, policy))
+        server = _Server((LOOPBACK, port), partial(_Handler, page, policy, token))
     except OSError as error:
         raise UsageError(
             f"could not listen on port {port}: {(error.strerror or str(error)).lower()}",
             hint="choose another port with --serve PORT",
         ) from error
     with server:
-        ready(f"http://{LOOPBACK}:{server.server_port}/")
+        path = TOKEN_PREFIX + token if section_names else "/"
+        ready(f"http://{LOOPBACK}:{server.server_port}{path}")
         server.serve_forever()

@@ -38,6 +38,7 @@ class PageSection:
     title: str
     data: object | None = None
     error: str | None = None
+    is_withheld: bool = False
 
 
 class PageSections:
@@ -53,6 +54,10 @@ class PageSections:
     @property
     def names(self) -> list[str]:
         return list(self._sections)
+
+    def withheld(self) -> list[PageSection]:
+        """Return only their titles, for a viewer who may not see statements."""
+        return [PageSection(hooks.name, hooks.title, is_withheld=True) for hooks in self._hooks]
 
     def latest(self, hosts: Mapping[str, Writer], *, timeout: float = 0) -> list[PageSection]:
         """Start reading if that is due, and return what is known after at most `timeout` seconds."""

@@ -95,7 +95,10 @@ def check_page(cluster, primary, blocker, directory):
         browser.click('rect[fill="var(--Lock)"]')
         assert f"pid {blocker} on {primary}" in browser.text("#load-breakdown")
         with killed_on_exit(cluster.start("status", "--serve", "0")) as server:
-            browser.open(server.stdout.readline().split()[0])
+            url = server.stdout.readline().split()[0]
+            browser.open(url.partition("?")[0])
+            assert "open the full URL" in browser.text(".load")
+            browser.open(url)
             breakdown = browser.text("#load-breakdown")
             assert MARKUP in breakdown
             assert f"replaced {primary} as the primary" in breakdown

@@ -29,6 +29,7 @@ from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Output
 from kbpg.hosts.settings import NullRecorder
 from kbpg.needs import READ_FOR_DIAGNOSIS, Needs
+from kbpg.report.page_sections import PageSection, PageSections
 from kbpg.services.files import NOT_FOUND_STATUS
 from kbpg.session import Session, open_session, read_context
 
@@ -331,9 +332,9 @@ def test_served_page_is_cached_for_the_refresh_interval(
 ) -> None:
     pages = list[str]()
 
-    def serve(page: Callable[[], str], port: int, ready: Callable[[str], None], names: list[str]) -> None:
+    def serve(page: Callable[[bool], str], port: int, ready: Callable[[str], None], names: list[str]) -> None:
         ready(f"http://127.0.0.1:{port}/")
-        pages.extend((page(), page()))
+        pages.extend((page(True), page(True)))
         signal.raise_signal(signal.SIGINT)
 
     monkeypatch.setattr("kbpg.report.http_server.serve_page", serve)
@@ -342,7 +343,25 @@ def test_served_page_is_cached_for_the_refresh_interval(
     assert "http://127.0.0.1:8480/" in capsys.readouterr().out
     assert "Healthy: primary db-1" in pages[0]
     assert '<meta http-equiv="refresh" content="60">' in pages[0]
-    assert pages[1] is pages[0]  # no host is polled more often than that
+    assert pages[1] == pages[0]  # including the time of the status
+
+
+def test_served_sections_need_the_token(scenario, monkeypatch):
+    pages = {}
+
+    def serve(page, *_):
+        pages.update({has_token: page(has_token) for has_token in (True, False)})
+        signal.raise_signal(signal.SIGINT)
+
+    monkeypatch.setattr("kbpg.report.http_server.serve_page", serve)
+    monkeypatch.setattr(
+        PageSections, "latest", lambda *_: [PageSection("load", "Load", error="select salary")]
+    )
+    with cluster(monkeypatch, WHOLE):
+        assert run_command_line(["status", "--serve"]) == 0
+    assert "select salary" in pages[True]
+    assert "select salary" not in pages[False]
+    assert "Healthy: primary db-1" in pages[False]
 
 
 @pytest.mark.parametrize("more", [["--json"], ["--html", "x.html"]])

@@ -65,7 +65,7 @@ def test_click_on_a_spike_shows_its_cause_and_survives_the_refresh(browser, rend
     every = 600
     addresses = queue.Queue()
     threading.Thread(
-        target=serve_page, args=(lambda: render(every), 0, addresses.put, ["load"]), daemon=True
+        target=serve_page, args=(lambda _: render(every), 0, addresses.put, ["load"]), daemon=True
     ).start()
     browser.open(addresses.get(timeout=HANG_TIMEOUT))
     whole_hour = browser.text("#load-breakdown")

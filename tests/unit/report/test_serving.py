@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import http.client
+import queue
 import signal
 import threading
 from collections.abc import Callable
+from urllib.parse import urlsplit
 
 import pytest
 from tests.fakes.waiting import HANG_TIMEOUT
@@ -21,7 +23,7 @@ def ask() -> Ask:
     """Serve numbered pages, of which the third fails to render. Return a function that requests one."""
     ready, ports, made = threading.Event(), list[int](), list[int]()
 
-    def page() -> str:
+    def page(has_token: bool) -> str:
         made.append(len(made))
         if len(made) == 3:
             raise KbpgError("db-1: no answer", hint="is it up?")
@@ -64,6 +66,21 @@ def test_foreign_host_header_is_rejected(ask: Ask, name: str) -> None:
 def test_other_paths_and_methods_are_rejected(ask: Ask) -> None:
     assert ask("/status")[0] == ask("/?x")[0] == 404
     assert ask(method="POST")[0] == ask(method="HEAD")[0] == 501
+
+
+def test_only_the_printed_url_has_the_token():
+    printed = queue.Queue()
+    for _ in range(2):
+        threading.Thread(target=serve_page, args=(str, 0, printed.put, ["load"]), daemon=True).start()
+    url, other = (urlsplit(printed.get(timeout=HANG_TIMEOUT)) for _ in range(2))
+
+    def get(path):
+        connection = http.client.HTTPConnection(url.netloc, timeout=HANG_TIMEOUT)
+        connection.request("GET", path)
+        return connection.getresponse().read()
+
+    assert get(f"/?{url.query}") == b"True"
+    assert {get(path) for path in ("/", "/?token=", f"/?{url.query[:-1]}", f"/?{other.query}")} == {b"False"}
 
 
 def test_port_in_use_is_reported() -> None:

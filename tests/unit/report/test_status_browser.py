@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -79,7 +78,7 @@ def address() -> str:
         ready.set()
 
     threading.Thread(
-        target=serve_page, args=(partial(page, timedelta(hours=5)), 0, began), daemon=True
+        target=serve_page, args=(lambda _: page(timedelta(hours=5)), 0, began), daemon=True
     ).start()
     assert ready.wait(HANG_TIMEOUT)
     return found[0]
