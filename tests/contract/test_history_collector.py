@@ -15,6 +15,7 @@ from kbpg.history.agent.messages import StatementFilter
 from kbpg.history.agent.model import TimeRange
 from kbpg.history.agent.recorder import Recorder, Recording
 from kbpg.history.agent.source import APPLICATION_NAME, Source
+from kbpg.history.health.statements import sum_variants
 from kbpg.wait import Poll
 
 OPTIONS = "-c shared_preload_libraries=pg_stat_statements -c max_prepared_transactions=1"
@@ -94,6 +95,50 @@ def test_calls_add_up_across_resets(node, collector):
     collector.pass_minute()
     assert collector.recording.problem is None
     assert calls(collector.host) == {COUNT: 16}
+
+
+def test_variants_have_one_total(node, collector):
+    with node.connect() as session, session.transaction(force_rollback=True):
+        for length in (*range(1, 40), 3000):
+            values = ["'a'"] * length
+            session.execute(f"{COUNT} where name in ({', '.join(values)}) limit 1")
+            session.execute(f"insert into items values ({'), ('.join(values)}) returning name")  # noqa: S608
+            session.execute(f'savepoint "s1_x{length}"')
+            session.execute(f'declare "_django_curs_1_sync_{length}" cursor for select {length}')
+    collector.pass_minute()
+    totals = read(collector.host).statements(ALWAYS, StatementFilter(role="owner"))
+    assert sorted(cost.usage.calls for cost in sum_variants(totals)) == [1, 1, 40, 40, 40, 40]
+    assert [total.usage.calls for total in totals].count(40) == 2, "generated names are stored once"
+
+
+@pytest.mark.parametrize("names", [0, 4000])
+def test_slow_call_is_counted_once_whether_or_not_it_is_evicted(node, collector, names):
+    slow = "select pg_advisory_xact_lock(1)"
+    with closing(node.connect()) as session:
+        with node.connect("admin") as holder, holder.transaction():
+            holder.execute(slow)
+            session.pgconn.send_query(slow.encode())
+            collector.await_blocked(1)
+            collector.sample(1)
+            collector.sample(1)
+        while session.pgconn.get_result():
+            pass
+    # From PostgreSQL 17 on, savepoints share an entry
+    node.sql("".join(f"declare c{n} cursor for select; close c{n};" * 2 for n in range(names)) + COUNT)
+    assert admin(node, "select count(*) from pg_stat_statements where query ~ 'xact_lock'") == [
+        (0 if names else 2,)
+    ]
+    collector.pass_minute()
+    collector.pass_minute()
+    history = read(collector.host)
+    (total,) = (
+        each
+        for each in history.statements(ALWAYS, StatementFilter(role="owner"))
+        if "xact_lock" in (each.statement.text or "")
+    )
+    assert total.usage.calls == 1
+    assert total.usage.total_seconds >= 0.25
+    assert bool(history.coverage(ALWAYS)[0].evictions) == bool(names)
 
 
 def test_literals_that_pg_stat_statements_keeps_are_not_stored(node, collector):

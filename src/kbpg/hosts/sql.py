@@ -82,6 +82,10 @@ SAFE_SEARCH_PATH = {"search_path": "pg_catalog,pg_temp"}
 operators in schema public and set its search_path, and these would otherwise run as the superuser."""
 TLS_UNSUPPORTED_ERROR = "server does not support SSL"
 """libpq's error if the server has TLS turned off, which happens while `tls` is being changed."""
+PROBE_MARK = "with kbpg_probe as (select) "
+"""Begins a query that runs as an application's role, so that `kbpg queries` hides it. A comment would not do: the
+query would share its entry in pg_stat_statements with the application's own."""
+PING = PROBE_MARK + "select 1"
 SESSION_DEADLINE = 60.0
 """Seconds after which the client closes a connection, because a frozen server enforces no timeout."""
 

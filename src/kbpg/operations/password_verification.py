@@ -22,7 +22,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown, merge_facts
 from kbpg.engine.model import POLL_INTERVAL, Runtime
 from kbpg.errors import HostError, NotConverged
-from kbpg.hosts import rest
+from kbpg.hosts import rest, sql
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
 from kbpg.inventory.access_rules import default_database
@@ -44,7 +44,7 @@ from kbpg.wait import Poll
 
 WORKERS = 16
 """Number of endpoints that are tested concurrently."""
-_QUERY = "select 1"
+_QUERY = sql.PING
 _CONSOLE = "show version"
 _DATABASES = "select datname from pg_catalog.pg_database where datallowconn"
 
@@ -274,8 +274,6 @@ def _sql_endpoint(
 
     def accepts_password(password: Secret) -> bool:
         import psycopg
-
-        from kbpg.hosts import sql
 
         try:
             return sql.accepts_password(

@@ -66,7 +66,7 @@ class ClientQueryFact(CallFact[str]):
                 sql.connect_via_local_port(reader, self.login, port, named=False) as connection,
                 sql.disconnect_after(connection, CONNECT_TIMEOUT),
             ):
-                connection.execute("select 1")
+                connection.execute(sql.PING)
         except (psycopg.Error, OSError) as error:
             if self.login.former and sql.AUTHENTICATION_FAILED in str(error):
                 former = replace(self.login, password=self.login.former, former=None)

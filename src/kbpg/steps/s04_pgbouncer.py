@@ -13,6 +13,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Runtime, Stage, StartFailed, State, on_each
 from kbpg.errors import HostError
+from kbpg.hosts.sql import PING
 from kbpg.hosts.trust import BUNDLE
 from kbpg.inventory import access_rules
 from kbpg.inventory.hosts import Host
@@ -331,7 +332,7 @@ def pgbouncer_query_probe(context: Context, proxy: str) -> Probe:
     login = context.make_login(
         POOLER_USER, "pgbouncer_password", "postgres", context.inventory.ports.pgbouncer
     )
-    fact = RowsFact(login, "answers", "select 1", pooled=True, live=True)
+    fact = RowsFact(login, "answers", PING, pooled=True, live=True)
     sources: list[tuple[str, Fact[object]]] = [(proxy, fact)]
     if context.inventory.pgbouncer.processes > 1:  # the query reaches one process, the console all
         sources.append((proxy, pgbouncer.PoolerFact(pgbouncer.console_login(context))))

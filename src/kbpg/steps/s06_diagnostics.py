@@ -12,6 +12,7 @@ from kbpg.cluster.assessment.verdict import assess
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import CLUSTER, Placed, Stage, State
+from kbpg.hosts.sql import PING
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.rules import FIXED_HNSW
 from kbpg.inventory.types import read_only_database_name
@@ -120,7 +121,7 @@ def _read_only_query_probe(context: Context, proxy: str) -> Probe:
     """The application can query its read-only database through this proxy's PgBouncer."""
     login = pooled_login(context)
     login = replace(login, database=read_only_database_name(login.database))
-    fact = RowsFact(login, "reads", "select 1", pooled=True, live=True)
+    fact = RowsFact(login, "reads", PING, pooled=True, live=True)
 
     def read_state(facts: Facts) -> State:
         return {"responding": facts.get(fact, proxy) == ((1,),)}

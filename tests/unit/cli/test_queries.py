@@ -34,6 +34,8 @@ MASKED_REPORT = mask_sql_passwords(REPORT.text)
 
 def use_live_statements(monkeypatch, rows):
     def query_node(runtime, node, query):
+        if "dealloc" in query:
+            return [(3,)]
         return [("public",)] if query == EXTENSION_SCHEMA_SQL else rows[node]
 
     monkeypatch.setattr("kbpg.history.health.statements.query_node", query_node)
@@ -218,4 +220,6 @@ def test_without_a_range_the_primary_is_read_as_in_earlier_releases(queries, mon
     }
     document = queries("--json")
     assert document["by"] == "total"
+    assert document["evictions"] == {"db-2": 3}
+    assert "db-2 reached pg_stat_statements.max 3 times" in queries()
     assert document["statements"][0].items() >= released.items()

@@ -2,15 +2,14 @@
 
 import pytest
 
-from kbpg.history.agent.model import HOUR, LoadPoint, Statement, TimeRange, Usage
+from kbpg.history.agent.model import HOUR, LoadPoint, Statement, StatementTotal, TimeRange, Usage
 from kbpg.history.health.comparison import Workload, find_changes
-from kbpg.history.health.statements import StatementCost
 from kbpg.history.health.timeline import load_over_time
 
 
 def hour(calls, seconds, queryid=1, text="SELECT a"):
     return Workload(
-        [StatementCost(Statement("app", "shop", queryid, text), Usage(calls, seconds), ["db-1"])], HOUR
+        [StatementTotal("db-1", Statement("app", "shop", queryid, text), Usage(calls, seconds))], HOUR
     )
 
 

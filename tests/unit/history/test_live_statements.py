@@ -6,10 +6,20 @@ import pytest
 from tests.unit.advice.conftest import installation, running_server  # noqa: F401 - fixtures
 
 from kbpg.advice.health.statements import read_statements
+from kbpg.engine.canary import TEST_WRITE_SQL
 from kbpg.history.health import statements
-from kbpg.history.health.statements import SORT_ORDERS, find_live_statement, is_internal, read_live_statements
+from kbpg.history.health.own_statements import is_internal
+from kbpg.history.health.statements import find_live_statement, read_live_statements
+from kbpg.hosts.sql import PING
+from kbpg.resources.databases import VECTOR_DISTANCE_QUERY
 
 pytestmark = pytest.mark.external
+
+FAKE_PGVECTOR = """
+create domain public.vector as text;
+create operator public.<-> (function = bttextcmp, leftarg = text, rightarg = text);
+update pg_extension set extname = 'vector', extnamespace = 'public'::regnamespace where extname = 'plpgsql'
+"""
 
 
 @pytest.fixture
@@ -21,15 +31,40 @@ def runtime(running_server, monkeypatch):  # noqa: F811
     return SimpleNamespace(hosts={"db-1": None})
 
 
+def of_applications(runtime):
+    return [
+        cost for cost in read_live_statements(runtime, "db-1") if not is_internal(cost.statement, "admin")
+    ]
+
+
+def test_probes_are_hidden_but_not_the_same_query_of_an_application(running_server, runtime):  # noqa: F811
+    with running_server.connect("admin") as session, session.transaction(force_rollback=True):
+        session.execute(FAKE_PGVECTOR)
+        session.execute("set pg_stat_statements.track = 'all'; set role pg_monitor")
+        for query in (PING, "select 1", VECTOR_DISTANCE_QUERY, TEST_WRITE_SQL):
+            session.execute(query)
+    shown = [cost for cost in of_applications(runtime) if cost.statement.text.startswith(("select", "with"))]
+    assert [(cost.statement.text, cost.usage.calls) for cost in shown] == [("select $1", 1)]
+    assert "::text as n" in str(read_live_statements(runtime, "db-1"))
+
+
+def test_lists_of_all_lengths_are_one_statement(running_server, runtime):  # noqa: F811
+    for length in (1, 2, 3, 3000):
+        running_server.sql(f"select from pg_am where oid in ({', '.join('1' * length)}) limit 1")
+    (cost,) = of_applications(runtime)
+    assert cost.statement.text == "select from pg_am where oid in ($1 /*, ... */) limit $3"
+    for queryid in cost.queryids:
+        assert [each.usage.calls for each in find_live_statement(runtime, "db-1", queryid)] == [4]
+
+
 def test_statements_are_filtered_as_in_the_history_and_have_no_passwords(running_server, runtime):  # noqa: F811
     server = running_server
     server.sql("select /* checkout */ 1; UNLISTEN *; RESET ALL")
     server.admin("select count(*) from PG_class; do $$ begin perform 'host=a password=hunter2'; end $$")
 
-    everything = read_live_statements(runtime, "db-1", SORT_ORDERS["total"], 100, internal=True)
-    shown = read_live_statements(runtime, "db-1", SORT_ORDERS["total"], 100, internal=False)
+    everything = read_live_statements(runtime, "db-1")
+    shown = of_applications(runtime)
 
-    assert shown == [cost for cost in everything if not is_internal(cost.statement, "admin")]
     assert len(shown) == 2
     assert "select /* checkout */ $1" in [cost.statement.text for cost in shown]
     assert "hunter2" not in str(everything)
@@ -43,7 +78,7 @@ def test_queries_and_advise_find_the_extension_in_any_schema(running_server, run
             'create schema "100% {Stats}"; alter extension pg_stat_statements set schema "100% {Stats}"'
         )
         try:
-            listed = read_live_statements(runtime, "db-1", SORT_ORDERS["total"], 100, internal=False)
+            listed = of_applications(runtime)
             advised = read_statements(admin, "db-1")
         finally:
             admin.execute("alter extension pg_stat_statements set schema public")

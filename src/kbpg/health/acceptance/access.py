@@ -483,7 +483,7 @@ def _measure_query_cancellation(
 def _run_pg_sleep_until_cancelled(connection: psycopg.Connection[Any], mark: str) -> float:
     """Run pg_sleep and return the time at which it was cancelled. Raises `AttemptFailed` if it was not."""
     try:
-        connection.execute(f"select pg_sleep({QUERY_SLEEP_SECONDS}) /* {mark} */".encode())
+        connection.execute(f"{sql.PROBE_MARK}select pg_sleep({QUERY_SLEEP_SECONDS}) /* {mark} */".encode())
     except psycopg.errors.QueryCanceled:
         return time.monotonic()
     raise AttemptFailed(f"the query was not cancelled within {QUERY_SLEEP_SECONDS} s")

@@ -140,7 +140,7 @@ def _measure_replication_delay(
 
 def _measure_round_trip_ms(connection: psycopg.Connection[Any]) -> float:
     started = time.monotonic()
-    connection.execute("select 1")
+    connection.execute(sql.PING)
     return 1000 * (time.monotonic() - started)
 
 

@@ -95,7 +95,7 @@ class TrialTable:
             )
         self.schema, self._vector = found
         pattern = Literal(f"^{TABLE_PREFIX}[0-9a-f]{{12}}$")
-        abandoned = SQL(_ABANDONED_TABLES_QUERY).format(
+        abandoned = SQL(sql.PROBE_MARK + _ABANDONED_TABLES_QUERY).format(
             schema=Literal(self.schema), pattern=pattern, age=Literal(ABANDONED_TABLE_AGE)
         )
         with connection.transaction():
@@ -110,13 +110,15 @@ class TrialTable:
                 dimensions=SQL(str(VECTOR_DIMENSIONS)),
             )
             connection.execute(create)
-            now = connection.execute("select now()::text").fetchone()
+            now = connection.execute(sql.PROBE_MARK + "select now()::text").fetchone()
             assert now is not None  # noqa: S101
             connection.execute(SQL("comment on table {} is {}").format(self.qualified_name, Literal(now[0])))
 
     def _drop(self, connection: psycopg.Connection[Any]) -> None:
         connection.execute(self._drop_table_sql(self.name))
-        query = SQL("select to_regclass({})").format(Literal(f'"{self.schema}"."{self.name}"'))
+        query = SQL(sql.PROBE_MARK + "select to_regclass({})").format(
+            Literal(f'"{self.schema}"."{self.name}"')
+        )
         row = connection.execute(query).fetchone()
         if row is None or row[0] is not None:
             raise AttemptFailed(f"{self.schema}.{self.name} still exists")

@@ -47,6 +47,7 @@ create table if not exists lock_wait (
     since integer, until integer, seconds integer,
     primary key (period, statement, blocker_statement, pid, application, state)
 ) without rowid;
+create table if not exists eviction (period integer primary key references period on delete cascade, count integer);
 create table if not exists primary_sighting (at integer, node text);
 commit;
 """

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from kbpg.agent.protocol import Reply, Request
 from kbpg.history.agent.model import (
@@ -30,8 +30,11 @@ class PrimarySighting:
 
 @dataclass(frozen=True)
 class Contents:
+    """`evictions` has the count for each period with any, by its id."""
+
     periods: list[Period]
     primaries: list[PrimarySighting]
+    evictions: dict[str, int] = field(default_factory=dict)
 
 
 class ListContents(HistoryRequest[Contents]):
@@ -41,11 +44,12 @@ class ListContents(HistoryRequest[Contents]):
 
 @dataclass(frozen=True)
 class StatementFilter:
-    """None matches everything."""
+    """None matches everything. `variants` are further queryids that match."""
 
     queryid: int | None = None
     role: str | None = None
     database: str | None = None
+    variants: list[int] = field(default_factory=list)
 
 
 @dataclass(frozen=True)

@@ -20,6 +20,9 @@ class Counters(NamedTuple):
     blocks_read: int
     temporary_bytes: int
 
+    def plus(self, other: Counters) -> Counters:
+        return Counters(*map(int.__add__, self, other))
+
 
 @dataclass(frozen=True, slots=True)
 class Entry:
@@ -27,6 +30,22 @@ class Entry:
 
     since: float
     counters: Counters
+
+
+@dataclass(frozen=True)
+class Reading:
+    """The contents of pg_stat_statements. `evictions` counts how often it discarded entries since `reset_at`."""
+
+    entries: Mapping[Statement, Entry]
+    evictions: int
+    reset_at: float
+
+
+class SlowCall(NamedTuple):
+    """One execution, and how long it had run when it was sampled."""
+
+    statement: Statement
+    microseconds: int
 
 
 @dataclass(frozen=True)
@@ -60,6 +79,8 @@ class Minute:
     waits: Counter[Wait] = field(default_factory=Counter)
     lock_waits: Counter[LockWait] = field(default_factory=Counter)
     became_primary_at: int | None = None
+    evictions: int = 0
+    finished_calls: list[SlowCall] = field(default_factory=list)
 
     @property
     def end(self) -> int:
@@ -75,18 +96,37 @@ class Minute:
             if group.blocker:
                 self.lock_waits[LockWait(group.blocker, group.wait.statement)] += group.sessions * seconds
 
+    def set_usage(self, before: Reading, after: Reading) -> None:
+        """Count what ran between two readings. For an entry that may have been evicted, samples give a minimum."""
+        self.evictions = after.evictions - (before.evictions if before.reset_at == after.reset_at else 0)
+        sampled = sum_counters(
+            (call.statement, Counters(1, call.microseconds, 0, 0, 0, 0)) for call in self.finished_calls
+        )
+        usage = sampled if self.evictions else {}
+        for statement, entry in after.entries.items():
+            if increase := _increase(before.entries.get(statement), entry):
+                usage[statement] = increase
+            elif statement not in usage or usage[statement].microseconds <= entry.counters.microseconds:
+                usage[statement] = entry.counters
+            else:
+                calls = max(usage[statement].calls, entry.counters.calls)
+                usage[statement] = entry.counters._replace(
+                    calls=calls, microseconds=usage[statement].microseconds
+                )
+        self.usage = {statement: counters for statement, counters in usage.items() if counters.calls}
 
-def usage_between(
-    before: Mapping[Statement, Entry], after: Mapping[Statement, Entry]
-) -> dict[Statement, Counters]:
-    """Return the usage of the statements that ran between two readings of pg_stat_statements."""
-    increases = ((statement, _increase(before.get(statement), entry)) for statement, entry in after.items())
-    return {statement: increase for statement, increase in increases if increase.calls}
+
+def sum_counters(parts: Iterable[tuple[Statement, Counters]]) -> dict[Statement, Counters]:
+    sums: dict[Statement, Counters] = {}
+    for statement, counters in parts:
+        sums[statement] = sums[statement].plus(counters) if statement in sums else counters
+    return sums
 
 
-def _increase(before: Entry | None, after: Entry) -> Counters:
+def _increase(before: Entry | None, after: Entry) -> Counters | None:
+    """Return None if the entry is new, or its counters have started again."""
     if before is None or before.since != after.since:
-        return after.counters
+        return None
     difference = Counters(*map(int.__sub__, after.counters, before.counters))
     # Before PostgreSQL 17, only a decrease shows that a single entry was evicted or reset
-    return after.counters if min(difference) < 0 else difference
+    return None if min(difference) < 0 else difference

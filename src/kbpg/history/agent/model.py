@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 MINUTE = 60
@@ -187,7 +187,11 @@ class PeriodBreakdown:
 
 @dataclass(frozen=True)
 class Breakdown:
-    """What caused the load of each period. The texts of the `statements` are shortened."""
+    """What caused the load of each period. The texts of the `statements` are shortened.
+
+    `shape_ids` has an id for each of them, which all collectors share for the variants of a statement.
+    """
 
     statements: list[Statement]
     periods: list[PeriodBreakdown]
+    shape_ids: list[int | None] = field(default_factory=list)

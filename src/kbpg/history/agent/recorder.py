@@ -11,11 +11,13 @@ from contextlib import closing, contextmanager
 import psycopg
 
 from kbpg.agent.protocol import AgentError, describe_error
-from kbpg.history.agent.minute import Entry, Minute, usage_between
+from kbpg.history.agent.minute import Minute, Reading, SlowCall, sum_counters
 from kbpg.history.agent.model import MINUTE, Statement
 from kbpg.history.agent.settings import RecorderStatus
+from kbpg.history.agent.shape import NAMING_COMMAND
 from kbpg.history.agent.source import Sample, Source
 from kbpg.history.agent.store import Store
+from kbpg.history.agent.variants import as_shape
 
 SAMPLE_INTERVAL = 1.0
 MAX_SAMPLE_DISTANCE = 30
@@ -42,7 +44,9 @@ class Recording:
         self._sampled_at = start
         self._was_primary = False
         self._minute = Minute(node, start - start % MINUTE)
-        self._entries: dict[Statement, Entry] | None = None
+        self._entries: Reading | None = None
+        self._running: dict[str, SlowCall] = {}
+        self._stored_as: dict[Statement, Statement] = {}
         self._read_usage()
         with self._noting_problem():
             store.make_space()
@@ -56,6 +60,9 @@ class Recording:
         if sample.is_primary and not self._was_primary:
             self._minute.became_primary_at = sample.at
         self._was_primary = sample.is_primary
+        finished = self._running.keys() - sample.slow_calls.keys()
+        self._minute.finished_calls += [self._running[execution] for execution in finished]
+        self._running = sample.slow_calls
         if sample.at >= self._minute.end:
             self._count_until(self._minute.end, sample)
             minute = self._minute
@@ -97,7 +104,19 @@ class Recording:
         with self._noting_problem():
             self._entries = self._source.read_entries()
             if before is not None:
-                self._minute.usage = usage_between(before, self._entries)
+                self._minute.set_usage(before, self._entries)
+                self._merge_generated_names(self._entries)
+
+    def _merge_generated_names(self, reading: Reading) -> None:
+        """Stored singly, savepoints and cursors would reach the store's limit of statements within minutes."""
+        usage = self._minute.usage
+        stored_as = {key: value for key, value in self._stored_as.items() if key in reading.entries}
+        if unknown := usage.keys() - stored_as.keys():
+            stored_as |= {statement: statement for statement in unknown}
+            for statement in self._source.read_texts(unknown, NAMING_COMMAND):
+                stored_as[statement.key] = as_shape(statement)
+        self._stored_as = stored_as
+        self._minute.usage = sum_counters((stored_as[key], counters) for key, counters in usage.items())
 
     @contextmanager
     def _noting_problem(self) -> Iterator[None]:

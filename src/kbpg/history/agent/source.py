@@ -15,9 +15,9 @@ from psycopg.rows import namedtuple_row
 from psycopg.sql import SQL, Identifier
 
 from kbpg.agent.protocol import AgentError
-from kbpg.history.agent.minute import Counters, Entry, SessionGroup, Wait
+from kbpg.history.agent.minute import Counters, Entry, Reading, SessionGroup, SlowCall, Wait
 from kbpg.history.agent.model import CPU, Blocker, Statement
-from kbpg.history.agent.scrub import MAX_LENGTH, scrub
+from kbpg.history.agent.scrub import ELLIPSIS, MAX_LENGTH, scrub
 from kbpg.own_sessions import (
     OWN_SETTINGS,
     disable_transaction_timeout,
@@ -27,6 +27,8 @@ from kbpg.own_sessions import (
 APPLICATION_NAME = "kbpg-history"
 MAX_GROUPS = 200
 """Different waits per sample; those with the most sessions are kept."""
+TRUNCATED_BYTES = 1020
+"""By default, pg_stat_activity cuts a text at the last whole character within 1023 bytes."""
 MAX_LOCK_QUEUES = 10
 MAX_QUEUE_DEPTH = 6
 """With `MAX_LOCK_QUEUES`, this limits the calls of pg_blocking_pids, each of which locks the lock manager."""
@@ -65,7 +67,10 @@ select floor(date_part('epoch', now()))::bigint as at, pg_is_in_recovery() as in
     select role, database, queryid, min(query collate "C") as query, wait_event_type, wait_event,
            count(*) as sessions,
            (array_agg(pid order by query_start)
-              filter (where wait_event_type = 'Lock' and query_start < now() - interval '250 ms'))[1] as blocked_pid
+              filter (where wait_event_type = 'Lock' and query_start < now() - interval '250 ms'))[1] as blocked_pid,
+           json_object_agg(concat(pid, ' ', query_start), (date_part('epoch', now() - query_start) * 1e6)::bigint)
+              filter (where backend_type = 'client backend' and queryid is not null
+                        and query_start < now() - interval '250 ms') as slow_calls
       from ({_SESSIONS}) as sessions
      where state in ('active', 'fastpath function call') and backend_type <> 'walsender'
        and wait_event_type is distinct from 'Activity' and application_name <> '{APPLICATION_NAME}'
@@ -100,12 +105,13 @@ select rolname, datname, queryid, date_part('epoch', {since}), calls, (total_exe
   join pg_roles r on r.oid = userid join pg_database d on d.oid = dbid
  where toplevel and queryid is not null
 """)
+_EVICTIONS = SQL("select dealloc, date_part('epoch', stats_reset) from {schema}.pg_stat_statements_info")
 _TEXTS = SQL("""
 select rolname as role, datname as database, queryid, left(query, %s) as query
   from {schema}.pg_stat_statements(true) join pg_roles r on r.oid = userid join pg_database d on d.oid = dbid
   join unnest(%s::text[], %s::text[], %s::bigint[]) as missing (rolname, datname, queryid)
        using (rolname, datname, queryid)
- where toplevel and query is not null
+ where toplevel and left(query, 100) ~ %s
 """)
 _PREPARED_TRANSACTION = Blocker(0, "", "prepared transaction", Statement("", "", None, None))
 _scrub_sampled = lru_cache(maxsize=1024)(scrub)
@@ -113,9 +119,12 @@ _scrub_sampled = lru_cache(maxsize=1024)(scrub)
 
 @dataclass(frozen=True)
 class Sample:
+    """The keys of `slow_calls` identify an execution from one sample to the next."""
+
     at: int
     is_primary: bool
     groups: list[SessionGroup]
+    slow_calls: dict[str, SlowCall]
 
 
 class _LenientText(Loader):
@@ -151,31 +160,44 @@ class Source:
             for row in rows
             if row.sessions
         ]
+        slow_calls = {
+            execution: SlowCall(_statement(row).key, microseconds)
+            for row in rows
+            for execution, microseconds in (row.slow_calls or {}).items()
+        }
         is_standby_leader = node.upstream is not None and node.upstream not in self._site_addresses
-        return Sample(node.at, not node.in_recovery or is_standby_leader, groups)
+        return Sample(node.at, not node.in_recovery or is_standby_leader, groups, slow_calls)
 
     def sees_own_statement(self) -> bool:
         """It is not prepared, because it would then keep a queryid that new statements no longer get."""
         return bool(self._connection.execute(_OWN_ACTIVITY, prepare=False).fetchall())
 
-    def read_entries(self) -> dict[Statement, Entry]:
+    def read_entries(self) -> Reading:
         """Return pg_stat_statements without its texts, which are in a file that can be large."""
         extension = self._find_extension()
         since = "stats_since" if extension.has_stats_since else "stats_reset"
         query = _ENTRIES.format(schema=Identifier(extension.schema), since=Identifier(since))
-        return {
+        entries = {
             Statement(role, database, queryid, None): Entry(started, Counters(*counters))
             for role, database, queryid, started, *counters in self._connection.execute(query).fetchall()
         }
+        ((evictions, reset_at),) = self._connection.execute(
+            _EVICTIONS.format(schema=Identifier(extension.schema))
+        )
+        return Reading(entries, evictions, reset_at)
 
-    def read_texts(self, statements: Collection[Statement]) -> list[Statement]:
-        """Return those of the statements that pg_stat_statements still has, with their texts."""
+    def read_texts(self, statements: Collection[Statement], beginning: str = "") -> list[Statement]:
+        """Return those of the statements that pg_stat_statements still has, with their texts.
+
+        `beginning` is a regular expression that these must match.
+        """
         rows = self._fetch(
             _TEXTS.format(schema=Identifier(self._find_extension().schema)),
             MAX_LENGTH + 1,
             [statement.role for statement in statements],
             [statement.database for statement in statements],
             [statement.queryid for statement in statements],
+            beginning,
         )
         return [Statement(row.role, row.database, row.queryid, scrub(row.query)) for row in rows]
 
@@ -195,6 +217,8 @@ class Source:
 
 def _statement(session: Any) -> Statement:
     text = _scrub_sampled(session.query) if session.query else None
+    if text and len(session.query.encode()) >= TRUNCATED_BYTES:
+        text = text.removesuffix(ELLIPSIS) + ELLIPSIS
     return Statement(session.role, session.database, session.queryid, text)
 
 

@@ -54,6 +54,7 @@ _ADD_LOCK_WAIT = """
 insert into lock_wait values (?, ?, ?, ?, ?, ?, ?, ?, ?)
 on conflict do update set until = max(until, excluded.until), seconds = seconds + excluded.seconds
 """
+_ADD_EVICTIONS = "insert into eviction values (?, ?) on conflict do update set count = count + excluded.count"
 _FIND_CALLS = """
 select 1 from period join usage on usage.period = period.id join statement on statement.id = usage.statement
  where (length, start, node, role) = (?, ?, ?, ?) limit 1
@@ -63,6 +64,7 @@ _ADD_STATEMENT = """
 insert into statement (identity, role, database, queryid, text, has_final_text) values (?, ?, ?, ?, ?, ?)
 returning id, has_final_text
 """
+_SET_MISSING_TEXT = "update statement set text = ? where id = ? and text is null"
 _SET_TEXT = (
     "update statement set text = ?, has_final_text = true where (identity, role, database) = (?, ?, ?)"
 )
@@ -101,11 +103,17 @@ class Store:
         self.make_space()
         with self._connected() as connection, connection:
             rows = _find_or_add_statements(connection, _by_descending_cost(minute))
+            sampled_texts = [(statement.text, row.id) for statement, row in rows.items() if statement.text]
+            connection.executemany(_SET_MISSING_TEXT, sampled_texts)
             _add_to_periods(connection, minute, {statement: row.id for statement, row in rows.items()})
             if minute.became_primary_at is not None:
                 sighting = [minute.became_primary_at, minute.node]
                 connection.execute("insert into primary_sighting values (?, ?)", sighting)
-        return [statement for statement in minute.usage if not rows[statement].has_final_text]
+        return [
+            statement
+            for statement in minute.usage
+            if not statement.text and not rows[statement].has_final_text
+        ]
 
     def set_texts(self, statements: Iterable[Statement]) -> None:
         self.make_space()
@@ -201,3 +209,5 @@ def _add_to_periods(connection: sqlite3.Connection, minute: Minute, ids: Mapping
         connection.executemany(_ADD_USAGE, ((period, *row) for row in usage))
         connection.executemany(_ADD_WAIT, ((period, *row) for row in waits))
         connection.executemany(_ADD_LOCK_WAIT, ((period, *row) for row in lock_waits))
+        if minute.evictions:
+            connection.execute(_ADD_EVICTIONS, [period, minute.evictions])

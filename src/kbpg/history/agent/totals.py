@@ -26,20 +26,25 @@ from kbpg.history.agent.model import (
     WaitTotal,
 )
 from kbpg.history.agent.scrub import ELLIPSIS
+from kbpg.history.agent.shape import find_shape
+from kbpg.history.agent.variants import as_shape, group_variants
 
 MAX_ROWS = 20_000
 """The totals in a reply; those with the most time are kept."""
-TEXT_BUDGET = 8_000_000
+TEXT_BUDGET = 16_000_000
+"""Characters. In the second half, lists lose their repetitions."""
 SHORT_TEXT = 200
 """Characters. Once a reply has used its budget, further texts are shortened to this."""
 BREAKDOWN_WAITS = 12
 BREAKDOWN_BLOCKERS = 3
 BREAKDOWN_TEXT = 240
 """Rows per period, and characters per statement. They bound the size of the status page."""
+BREAKDOWN_VARIANTS = 1000
+"""Variants are searched among this many statements, those with the most time."""
 
 _FILL_MATCHING = """
 insert into matching select id from statement
- where (:queryid is null or queryid = :queryid)
+ where (:queryid is null or queryid = :queryid or queryid in (select value from json_each(:variants)))
    and (:role is null or role = :role)
    and (:database is null or database = :database)
 """
@@ -70,9 +75,16 @@ select node, statement, blocker_statement, pid, application, state, min(since), 
   from selected cross join lock_wait on period = selected.id where +statement in matching
  group by 1, 2, 3, 4, 5, 6 order by sum(seconds) desc limit ?
 """
+_MOST_WAITING = """
+select id, role, database, queryid, text from statement join (
+    select statement as id, sum(seconds) as seconds from selected cross join wait on period = selected.id
+     group by 1 order by 2 desc limit ?
+) using (id) order by seconds desc
+"""
 _PERIOD_WAITS = """
-select statement, wait_type, wait_event, seconds from wait where period = ? and +statement in matching
- order by seconds desc limit ?
+select coalesce(shown_as, statement), wait_type, wait_event, sum(seconds)
+  from wait left join variant on variant.id = statement where period = ? and +statement in matching
+ group by 1, 2, 3 order by sum(seconds) desc limit ?
 """
 _PERIOD_BLOCKERS = """
 select blocker_statement, pid, application, state, sum(seconds)
@@ -84,7 +96,18 @@ select blocker_statement, pid, application, state, sum(seconds)
 def list_contents(connection: sqlite3.Connection) -> Contents:
     periods = connection.execute("select id, node, start, length, recorded_seconds from period")
     sightings = connection.execute("select at, node from primary_sighting")
-    return Contents([Period(*row) for row in periods], [PrimarySighting(*row) for row in sightings])
+    return Contents(
+        [Period(*row) for row in periods],
+        [PrimarySighting(*row) for row in sightings],
+        _evictions(connection),
+    )
+
+
+def _evictions(connection: sqlite3.Connection) -> dict[str, int]:
+    """An older file lacks the table until the collector has reached a node."""
+    if not connection.execute("pragma table_info(eviction)").fetchall():
+        return {}
+    return dict(connection.execute("select cast(period as text), count from eviction"))
 
 
 class Totals:
@@ -92,7 +115,8 @@ class Totals:
         self._connection = connection
         self._text_budget = TEXT_BUDGET
         connection.execute("create temporary table matching (id integer primary key)")
-        connection.execute(_FILL_MATCHING, vars(selection.statements))
+        only = selection.statements
+        connection.execute(_FILL_MATCHING, vars(only) | {"variants": json.dumps(only.variants)})
         connection.execute(_SELECTED, [json.dumps(selection.period_ids)])
         rows = connection.execute("select id, node, start, length, recorded_seconds from selected")
         self._periods = [Period(*row) for row in rows]
@@ -136,6 +160,7 @@ class Totals:
         return totals
 
     def breakdown(self) -> Breakdown:
+        grouped = self._group_waiting_statements()
         positions: dict[int, int] = {}
 
         def position_of(statement_id: int) -> int:
@@ -148,12 +173,30 @@ class Totals:
             rows = self._connection.execute(_PERIOD_BLOCKERS, [period.id, BREAKDOWN_BLOCKERS])
             blockers = [BlockerShare(position_of(statement), *rest) for statement, *rest in rows]
             periods.append(PeriodBreakdown(load, waits, blockers))
-        return Breakdown([_shortened(self._statement(statement)) for statement in positions], periods)
+        statements = [
+            grouped.get(statement_id) or self._statement(statement_id) for statement_id in positions
+        ]
+        shape_ids = [as_shape(statement).queryid for statement in statements]
+        return Breakdown([_shortened(statement) for statement in statements], periods, shape_ids)
+
+    def _group_waiting_statements(self) -> dict[int, Statement]:
+        """Fill the table `variant`, and return the statement for each `shown_as`."""
+        rows = self._connection.execute(_MOST_WAITING, [BREAKDOWN_VARIANTS])
+        statements = {statement_id: Statement(*columns) for statement_id, *columns in rows}
+        groups = group_variants(statements.values())
+        self._connection.execute("create temporary table variant (id integer primary key, shown_as integer)")
+        first_ids: dict[Statement, int] = {}
+        for statement_id, statement in statements.items():
+            shown_as = first_ids.setdefault(groups[statement.key].statement, statement_id)
+            self._connection.execute("insert into variant values (?, ?)", [statement_id, shown_as])
+        return {statement_id: statement for statement, statement_id in first_ids.items()}
 
     def _statement(self, statement_id: int) -> Statement:
         query = "select role, database, queryid, text from statement where id = ?"
         role, database, queryid, text = self._connection.execute(query, [statement_id]).fetchone()
         if text and len(text) > SHORT_TEXT:
+            if 0 < self._text_budget < TEXT_BUDGET / 2 and (shape := find_shape(text)):
+                text = shape.text
             self._text_budget -= len(text)
             if self._text_budget < 0:
                 text = text[:SHORT_TEXT] + ELLIPSIS

@@ -21,11 +21,17 @@ def excerpt(value: Excerpt) -> Document:
         "recorded_seconds": value.recorded_seconds,
         "gaps": [{**_range(gap), "hosts": nodes} for gap, nodes in value.gaps.items()],
         "unavailable": value.history.unavailable,
+        "evictions": value.evictions,
     }
 
 
 def cost(value: StatementCost) -> Document:
-    return {**_statement(value.statement), **_usage(value.usage), "hosts": value.hosts}
+    return {
+        **_statement(value.statement),
+        **_usage(value.usage),
+        "hosts": value.hosts,
+        "queryids": [str(queryid) for queryid in value.queryids],
+    }
 
 
 def change(value: Change) -> Document:

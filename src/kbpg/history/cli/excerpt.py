@@ -14,7 +14,7 @@ from kbpg.errors import Refused, UsageError
 from kbpg.history.agent.model import MINUTE, TimeRange
 from kbpg.history.health.comparison import Workload
 from kbpg.history.health.events import Event, read_events
-from kbpg.history.health.statements import is_internal, sum_over_nodes
+from kbpg.history.health.own_statements import is_internal
 from kbpg.history.services.reader import Coverage, History, open_history
 from kbpg.time_range import parse_time_option, parse_time_range
 
@@ -41,6 +41,10 @@ class Excerpt:
     @property
     def recorded_seconds(self) -> int:
         return max(node.recorded_seconds for node in self.coverage)
+
+    @property
+    def evictions(self) -> dict[str, int]:
+        return {node.node: node.evictions for node in self.coverage if node.evictions}
 
     @cached_property
     def gaps(self) -> dict[TimeRange, list[str]]:
@@ -72,8 +76,8 @@ class Excerpt:
     def read_workload(self, *, internal: bool) -> Workload:
         """The cluster's own statements are included only with `internal`."""
         superuser = self.runtime.context.credentials.superuser
-        costs = sum_over_nodes(self.history.statements(self.requested))
-        selected = [cost for cost in costs if internal or not is_internal(cost.statement, superuser)]
+        totals = self.history.statements(self.requested)
+        selected = [total for total in totals if internal or not is_internal(total.statement, superuser)]
         return Workload(selected, self.recorded_seconds)
 
     def read_events(self) -> list[Event]:

@@ -20,19 +20,23 @@ from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError, UsageError
 from kbpg.history.agent.messages import StatementFilter
-from kbpg.history.agent.model import TimeRange, Usage
+from kbpg.history.agent.model import Statement, StatementTotal, TimeRange, Usage
+from kbpg.history.agent.variants import group_variants
 from kbpg.history.cli import documents
 from kbpg.history.cli.excerpt import Excerpt, open_excerpt, parse_baseline, parse_nodes, parse_range
 from kbpg.history.cli.screen import Screen
 from kbpg.history.health.comparison import Change, find_changes, with_episode
+from kbpg.history.health.own_statements import is_internal
 from kbpg.history.health.statements import (
     SORT_ORDERS,
     SortOrder,
     StatementCost,
+    count_live_evictions,
     find_live_statement,
     most_expensive,
     read_live_statements,
     reset_live_statements,
+    sum_variants,
 )
 from kbpg.history.health.timeline import load_over_time, step_for, usage_over_time
 from kbpg.history.health.waits import sum_by_blocker, sum_by_event, sum_by_statement
@@ -88,6 +92,9 @@ class _Command:
         excerpt.require_data()
         return excerpt
 
+    def is_internal(self, statement: Statement) -> bool:
+        return is_internal(statement, self.runtime.context.credentials.superuser)
+
 
 @contextmanager
 def _open_command(options: Options, hosts: Sequence[str] | None) -> Iterator[_Command]:
@@ -128,11 +135,17 @@ def queries(
         if since is None and until is None:
             nodes = command.nodes or [find_primary(command.runtime)]
             for node in nodes:
-                costs += read_live_statements(command.runtime, node, order, last, internal=internal)
+                costs += read_live_statements(command.runtime, node)
+            costs = [cost for cost in costs if internal or not command.is_internal(cost.statement)]
+            evictions = {
+                node: count for node in nodes if (count := count_live_evictions(command.runtime, node))
+            }
             screen.add_live_heading(nodes)
+            screen.add_evictions(evictions)
+            document["evictions"] = evictions
         else:
             excerpt = command.open_excerpt(time_range)
-            costs += excerpt.read_workload(internal=internal).costs
+            costs += sum_variants(excerpt.read_workload(internal=internal).totals)
             screen.add_heading("statements", excerpt)
             document |= documents.excerpt(excerpt)
         costs = most_expensive(costs, order, last)
@@ -193,7 +206,7 @@ def compare(
 
 def _read_episode(change: Change, baseline: Excerpt, excerpt: Excerpt) -> Change:
     statement = change.cost.statement
-    only = StatementFilter(statement.queryid, statement.role, statement.database)
+    only = StatementFilter(statement.queryid, statement.role, statement.database, change.cost.queryids)
     both_ranges = TimeRange(baseline.range.start, excerpt.range.end)
     points = excerpt.history.series(both_ranges, only, MAX_EPISODE_POINTS)
     return with_episode(change, usage_over_time(points), excerpt.range)
@@ -207,6 +220,7 @@ def show_waits(
     until: Until = None,
     hosts: Hosts = None,
     last: Limit = DEFAULT_WAIT_ROWS,
+    internal: Internal = False,
 ) -> None:
     """Show what sessions waited for, and who blocked them.
 
@@ -219,7 +233,8 @@ def show_waits(
         load = load_over_time(points, step_for(points, MAX_INTERVALS))
         waits = excerpt.history.waits(time_range)
         by_event = sum_by_event(waits)
-        statements = sum_by_statement(waits)[:last]
+        listed = [wait for wait in waits if internal or not command.is_internal(wait.statement)]
+        statements = sum_by_statement(listed)[:last]
         queues = sum_by_blocker(excerpt.history.blocking(time_range))[:last]
         events = excerpt.read_events()
 
@@ -275,15 +290,17 @@ def _show_recorded_statement(
     except HistoryUnavailable as error:
         command.console.log(Line(text, Style.QUIET) for text in error.lines())
         return None
-    only = StatementFilter(queryid)
+    only = StatementFilter(queryid, variants=_find_variants(excerpt, queryid))
     totals = excerpt.history.statements(time_range, only)
     waits = excerpt.history.waits(time_range, only)
     if not totals and not waits:
         command.console.log_line("the history does not have this statement in that range", Style.QUIET)
         return None
-    costs = [StatementCost(total.statement, total.usage, [total.node]) for total in totals]
-    if not costs:  # it is still running, or it failed
-        costs = [StatementCost(waits[0].statement, Usage(), [waits[0].node])]
+    if not totals:  # it is still running, or it failed
+        totals = [StatementTotal(wait.node, wait.statement, Usage()) for wait in waits]
+    costs = []
+    for node in dict.fromkeys(total.node for total in totals):
+        costs += sum_variants([total for total in totals if total.node == node])
     points = excerpt.history.series(time_range, only)
     course = usage_over_time(points, step_for(points, MAX_INTERVALS))
     by_event = sum_by_event(waits)
@@ -301,6 +318,13 @@ def _show_recorded_statement(
         "waits": dict(by_event.most_common()),
         "blockers": [documents.lock_queue(queue) for queue in queues],
     }
+
+
+def _find_variants(excerpt: Excerpt, queryid: int) -> list[int]:
+    statements = [total.statement for total in excerpt.history.statements(excerpt.requested)]
+    statements += [wait.statement for wait in excerpt.history.waits(excerpt.requested)]
+    groups = group_variants(statements)
+    return [variant for key in groups if key.queryid == queryid for variant in groups[key].queryids]
 
 
 def _show_live_statement(command: _Command, queryid: int) -> documents.Document:

@@ -54,6 +54,16 @@ class Screen:
             self._add(f"  no data for {', '.join(excerpt.gaps[gap])} from {format_range(gap)}", Style.WARNING)
         if len(excerpt.gaps) > MAX_GAPS:
             self._add(f"  --json lists all {len(excerpt.gaps)} gaps", Style.WARNING)
+        self.add_evictions(excerpt.evictions)
+        if excerpt.evictions:
+            self._add("  slow calls of evicted statements are estimated from samples", Style.WARNING)
+
+    def add_evictions(self, evictions: Mapping[str, int]) -> None:
+        for node, count in evictions.items():
+            times = "once" if count == 1 else f"{count} times"
+            self._add(
+                f"  {node} reached pg_stat_statements.max {times}, and evicted rare statements", Style.WARNING
+            )
 
     def add_costs(self, costs: Sequence[StatementCost]) -> None:
         if not costs:
@@ -243,7 +253,8 @@ def _usage_cells(usage: Usage) -> tuple[str, ...]:
 
 
 def _origin(cost: StatementCost) -> str:
-    return f"{role_and_database(cost.statement)} on {', '.join(cost.hosts)}"
+    variants = f" ({len(cost.queryids)} variants)" if len(cost.queryids) > 1 else ""
+    return f"{role_and_database(cost.statement)} on {', '.join(cost.hosts)}{variants}"
 
 
 def _largest_share(amounts: Mapping[str, float]) -> str:

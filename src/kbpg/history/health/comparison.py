@@ -7,8 +7,9 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import groupby
 
-from kbpg.history.agent.model import TimeRange, Usage
-from kbpg.history.health.statements import StatementCost
+from kbpg.history.agent.model import StatementTotal, TimeRange, Usage
+from kbpg.history.agent.variants import group_variants
+from kbpg.history.health.statements import StatementCost, sum_by_group
 from kbpg.history.health.timeline import UsageInterval
 
 SLOWER_FACTOR = 1.5
@@ -28,7 +29,7 @@ class ChangeKind(StrEnum):
 
 @dataclass(frozen=True)
 class Workload:
-    costs: Sequence[StatementCost]
+    totals: Sequence[StatementTotal]
     recorded_seconds: int
 
 
@@ -71,14 +72,16 @@ class Change:
 
 def find_changes(before: Workload, current: Workload) -> list[Change]:
     """Return the changes that matter, by descending added time."""
-    by_queryid = {cost.statement.key: cost.usage for cost in before.costs}
+    groups = group_variants(total.statement for total in [*current.totals, *before.totals])
+    earlier_costs = sum_by_group(before.totals, groups)
+    by_queryid = {cost.statement.key: cost.usage for cost in earlier_costs}
     # A statement gets another queryid when its table is recreated, and with a major upgrade
     by_text = {
-        replace(cost.statement, queryid=None): cost.usage for cost in before.costs if cost.statement.text
+        replace(cost.statement, queryid=None): cost.usage for cost in earlier_costs if cost.statement.text
     }
     threshold = max(MIN_ADDED_SECONDS, MIN_ADDED_SHARE * current.recorded_seconds)
     changes = []
-    for cost in current.costs:
+    for cost in sum_by_group(current.totals, groups):
         earlier = by_queryid.get(cost.statement.key) or by_text.get(replace(cost.statement, queryid=None))
         baseline = Baseline(earlier or Usage(), before.recorded_seconds)
         added = {

@@ -4,55 +4,55 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, Refused
 from kbpg.health.activity import query_node
 from kbpg.history.agent.model import Statement, StatementTotal, Usage
-from kbpg.history.agent.scrub import scrub
+from kbpg.history.agent.scrub import ELLIPSIS, MAX_LENGTH, scrub
+from kbpg.history.agent.variants import Group, group_variants
+from kbpg.history.health.own_statements import is_internal as is_internal  # noqa: PLC0414, RUF100
 from kbpg.hosts import sql
-from kbpg.inventory.types import METRICS_ROLE
-from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
 
-
-@dataclass(frozen=True)
-class SortOrder:
-    column: str
-    value: Callable[[Usage], float]
-
-
-SORT_ORDERS = {
-    "total": SortOrder("total_exec_time", lambda usage: usage.total_seconds),
-    "mean": SortOrder("mean_exec_time", lambda usage: usage.mean_seconds),
-    "calls": SortOrder("calls", lambda usage: usage.calls),
-    "rows": SortOrder("rows", lambda usage: usage.rows),
-    "temp": SortOrder("temp_blks_written", lambda usage: usage.temporary_bytes),
+SortOrder = Callable[[Usage], float]
+SORT_ORDERS: dict[str, SortOrder] = {
+    "total": lambda usage: usage.total_seconds,
+    "mean": lambda usage: usage.mean_seconds,
+    "calls": lambda usage: usage.calls,
+    "rows": lambda usage: usage.rows,
+    "temp": lambda usage: usage.temporary_bytes,
 }
 
 
 @dataclass(frozen=True)
 class StatementCost:
-    """`usage` is the sum over `hosts`."""
+    """`usage` is the sum over `hosts`, and over the variants with these `queryids`."""
 
     statement: Statement
     usage: Usage
     hosts: list[str]
+    queryids: list[int] = field(default_factory=list)
 
 
-def sum_over_nodes(totals: Iterable[StatementTotal]) -> list[StatementCost]:
-    groups = defaultdict(list)
+def sum_by_group(totals: Iterable[StatementTotal], groups: Mapping[Statement, Group]) -> list[StatementCost]:
+    by_statement = defaultdict(list)
     for total in totals:
-        groups[total.statement.key].append(total)
+        by_statement[groups[total.statement.key].statement].append(total)
     return [
         StatementCost(
-            statement=next((total.statement for total in group if total.statement.text), key),
-            usage=sum((total.usage for total in group), Usage()),
-            hosts=sorted({total.node for total in group}),
+            statement=statement,
+            usage=sum((part.usage for part in parts), Usage()),
+            hosts=sorted({part.node for part in parts}),
+            queryids=groups[parts[0].statement.key].queryids,
         )
-        for key, group in groups.items()
+        for statement, parts in by_statement.items()
     ]
+
+
+def sum_variants(totals: Sequence[StatementTotal]) -> list[StatementCost]:
+    return sum_by_group(totals, group_variants(total.statement for total in totals))
 
 
 def role_and_database(statement: Statement) -> str:
@@ -60,32 +60,7 @@ def role_and_database(statement: Statement) -> str:
 
 
 def most_expensive(costs: Iterable[StatementCost], order: SortOrder, limit: int) -> list[StatementCost]:
-    return sorted(costs, key=lambda cost: -order.value(cost.usage))[:limit]
-
-
-# --- The statements of kbpg, Patroni, the exporters and PgBouncer. Python and PostgreSQL share these patterns ---
-
-
-_SERVICE_ROLE = f"^({POOLER_USER}|{METRICS_ROLE}|{REPLICATION_USER}|{REWIND_USER})$"
-_CATALOG_NAME = r"(?i)\Wpg_"
-_SESSION_RESET = (
-    r"^(CLOSE ALL|SET SESSION AUTHORIZATION DEFAULT|RESET ALL|UNLISTEN \*|DISCARD TEMP|DISCARD SEQUENCES)$"
-    r"|^SELECT pg_catalog\.(pg_advisory_unlock_all|set_config|pg_terminate_backend)\("
-    r"|^SET application_name="
-)
-"""PgBouncer runs these as each client's role."""
-_IS_INTERNAL_SQL = f"""
-rolname ~ '{_SERVICE_ROLE}' or query ~ '{_SESSION_RESET}'
-or (rolname = current_user and (datname = 'postgres' or query ~ '{_CATALOG_NAME}'))
-"""
-
-
-def is_internal(statement: Statement, superuser: str) -> bool:
-    text = statement.text or ""
-    if re.search(_SERVICE_ROLE, statement.role) or re.search(_SESSION_RESET, text):
-        return True
-    is_administrative = statement.database == "postgres" or bool(re.search(_CATALOG_NAME, text))
-    return statement.role == superuser and is_administrative
+    return sorted(costs, key=lambda cost: -order(cost.usage))[:limit]
 
 
 # --- pg_stat_statements ---
@@ -96,27 +71,44 @@ EXTENSION_SCHEMA_SQL = (
 )
 """The name is quoted where necessary."""
 _STATEMENTS_SQL = """
-select coalesce(rolname, ''), coalesce(datname, ''), queryid, query,
+select coalesce(rolname, ''), coalesce(datname, ''), queryid,
+       case when queryid = {in_full} then query else left(query, {length}) end,
        calls, total_exec_time / 1000, rows, shared_blks_hit, shared_blks_read, temp_blks_written * 8192
   from {schema}.pg_stat_statements s
   left join pg_roles r on r.oid = s.userid left join pg_database d on d.oid = s.dbid
- where query <> '<insufficient privilege>' and {selection}
+ where query <> '<insufficient privilege>' order by total_exec_time desc
 """
+_EVICTIONS_SQL = "select dealloc from {schema}.pg_stat_statements_info"
 _MAY_CONTAIN_PASSWORD = re.compile("password|://", re.IGNORECASE)
 """PostgreSQL keeps the literals of utility statements, such as ALTER ROLE and CREATE SUBSCRIPTION."""
 
 
-def read_live_statements(
-    runtime: Runtime, node: str, order: SortOrder, limit: int, *, internal: bool
-) -> list[StatementCost]:
-    """Return the most expensive ones; the cluster's own only with `internal`. Raises `Refused`, `HostError`."""
-    condition = "true" if internal else f"not coalesce({_IS_INTERNAL_SQL}, false)"
-    return _read_live(runtime, node, f"{condition} order by {order.column} desc limit {limit:d}")
+def read_live_statements(runtime: Runtime, node: str, in_full: int = 0) -> list[StatementCost]:
+    """Long texts are truncated, except that of the queryid `in_full`. Raises `Refused`, `HostError`."""
+    query = _STATEMENTS_SQL.format(schema=_find_schema(runtime, node), in_full=in_full, length=MAX_LENGTH + 1)
+    try:
+        rows = query_node(runtime, node, query)
+    except HostError as error:
+        if "pg_stat_statements must be loaded" in error.reason:
+            why = "pg_stat_statements is not in the inventory's shared_preload_libraries"
+            raise Refused(f"statement statistics are not available: {why}") from error
+        raise
+    totals = [
+        StatementTotal(node, Statement(role, database, queryid, _displayed(text)), Usage(*counters))
+        for role, database, queryid, text, *counters in rows
+    ]
+    return sum_variants(totals)
 
 
 def find_live_statement(runtime: Runtime, node: str, queryid: int) -> list[StatementCost]:
     """Return one entry per role and database. Raises `Refused`, `HostError`."""
-    return _read_live(runtime, node, f"queryid = {queryid:d}")
+    return [cost for cost in read_live_statements(runtime, node, queryid) if queryid in cost.queryids]
+
+
+def count_live_evictions(runtime: Runtime, node: str) -> int:
+    """Raises `Refused`, `HostError`."""
+    ((count,),) = query_node(runtime, node, _EVICTIONS_SQL.format(schema=_find_schema(runtime, node)))
+    return int(count)
 
 
 def reset_live_statements(runtime: Runtime, node: str) -> None:
@@ -136,20 +128,7 @@ def _find_schema(runtime: Runtime, node: str) -> str:
     raise Refused("the pg_stat_statements extension is not installed yet", hint="kbpg step 05")
 
 
-def _read_live(runtime: Runtime, node: str, selection: str) -> list[StatementCost]:
-    query = _STATEMENTS_SQL.format(schema=_find_schema(runtime, node), selection=selection)
-    try:
-        rows = query_node(runtime, node, query)
-    except HostError as error:
-        if "pg_stat_statements must be loaded" in error.reason:
-            why = "pg_stat_statements is not in the inventory's shared_preload_libraries"
-            raise Refused(f"statement statistics are not available: {why}") from error
-        raise
-    return [
-        StatementCost(Statement(role, database, queryid, _without_passwords(text)), Usage(*counters), [node])
-        for role, database, queryid, text, *counters in rows
-    ]
-
-
-def _without_passwords(text: str) -> str:
+def _displayed(text: str) -> str:
+    if len(text) == MAX_LENGTH + 1:
+        text = text[:MAX_LENGTH] + ELLIPSIS
     return scrub(text) if _MAY_CONTAIN_PASSWORD.search(text) else text

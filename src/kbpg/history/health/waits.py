@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 
 from kbpg.history.agent.model import CPU, Blocker, Blocking, Statement, TimeRange, WaitTotal
+from kbpg.history.agent.variants import group_variants
 
 
 @dataclass(frozen=True)
@@ -34,25 +35,32 @@ def sum_by_event(waits: Iterable[WaitTotal]) -> Counter[str]:
     return seconds
 
 
-def sum_by_statement(waits: Iterable[WaitTotal]) -> list[StatementWaits]:
+def sum_by_statement(waits: Sequence[WaitTotal]) -> list[StatementWaits]:
     """Return the statements by descending time."""
+    variants = group_variants(wait.statement for wait in waits)
     groups = defaultdict(list)
     for wait in waits:
-        groups[wait.statement.key].append(wait)
-    totals = [StatementWaits(group[0].statement, sum_by_event(group)) for group in groups.values()]
+        groups[variants[wait.statement.key].statement].append(wait)
+    totals = [StatementWaits(statement, sum_by_event(group)) for statement, group in groups.items()]
     return sorted(totals, key=lambda total: -total.seconds_by_event.total())
 
 
-def sum_by_blocker(blockings: Iterable[Blocking]) -> list[LockQueue]:
+def sum_by_blocker(blockings: Sequence[Blocking]) -> list[LockQueue]:
     """Return the queues by descending time."""
+    variants = group_variants(
+        statement for blocking in blockings for statement in (blocking.waiting, blocking.blocker.statement)
+    )
     groups = defaultdict(list)
     for blocking in blockings:
-        groups[blocking.node, blocking.blocker].append(blocking)
+        blocker = replace(blocking.blocker, statement=variants[blocking.blocker.statement.key].statement)
+        groups[blocking.node, blocker].append(blocking)
     queues = []
     for (node, blocker), group in groups.items():
         start = min(blocking.range.start for blocking in group)
         end = max(blocking.range.end for blocking in group)
-        seconds = Counter({blocking.waiting: blocking.seconds for blocking in group})
+        seconds = Counter[Statement]()
+        for blocking in group:
+            seconds[variants[blocking.waiting.key].statement] += blocking.seconds
         queues.append(LockQueue(node, blocker, TimeRange(start, end), seconds))
     return sorted(queues, key=lambda queue: -queue.seconds_by_statement.total())
 

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
+from itertools import zip_longest
 
 from kbpg.engine.context import Context
 from kbpg.history.agent.model import DAY, HOUR, MINUTE, Blocker, Breakdown, Statement, TimeRange
@@ -79,15 +80,16 @@ class _Labels:
         self._statement_positions: dict[Statement, int] = {}
         self._blocker_positions: dict[tuple[str, Blocker], int] = {}
 
-    def add_statement(self, statement: Statement) -> int:
-        if statement.key not in self._statement_positions:
-            self._statement_positions[statement.key] = len(self.statements)
+    def add_statement(self, statement: Statement, shape_id: int | None) -> int:
+        key = replace(statement, queryid=shape_id or statement.queryid).key
+        if key not in self._statement_positions:
+            self._statement_positions[key] = len(self.statements)
             queryid = (
                 str(statement.queryid) if statement.queryid else None
             )  # JavaScript would round the number
             origin = _displayed(role_and_database(statement))
             self.statements.append({"queryid": queryid, "origin": origin, "text": _displayed(statement.text)})
-        return self._statement_positions[statement.key]
+        return self._statement_positions[key]
 
     def add_blocker(self, node: str, blocker: Blocker) -> int:
         if (node, blocker) not in self._blocker_positions:
@@ -98,7 +100,10 @@ class _Labels:
 
 
 def _periods(breakdown: Breakdown, labels: _Labels) -> Iterator[dict[str, object]]:
-    positions = [labels.add_statement(statement) for statement in breakdown.statements]
+    positions = [
+        labels.add_statement(statement, shape_id)
+        for statement, shape_id in zip_longest(breakdown.statements, breakdown.shape_ids)
+    ]
     for period in breakdown.periods:
         load = period.load
         blockers = []

@@ -17,6 +17,7 @@ from kbpg.history.agent.model import PERIOD_LENGTHS, Period, TimeRange
 class StoredPeriod:
     host: str
     period: Period
+    evictions: int = 0
 
 
 class PeriodTree:

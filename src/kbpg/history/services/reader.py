@@ -50,13 +50,14 @@ class Coverage:
     """How much of a time range was recorded for a node. Divide totals by `recorded_seconds` to get rates.
 
     `range` reaches from the first period with data to the last, which may exceed the requested range.
-    It is None if there is no data.
+    It is None if there is no data. `evictions` counts how often pg_stat_statements discarded entries.
     """
 
     node: str
     range: TimeRange | None
     recorded_seconds: int
     gaps: list[TimeRange]
+    evictions: int
 
 
 def open_history(context: Context, hosts: Mapping[str, Writer]) -> History:
@@ -87,7 +88,8 @@ class History:
         by_node: dict[str, list[StoredPeriod]] = {name: [] for name in db_names}
         for host, reply in contents.items():
             for period in reply.periods:
-                by_node.setdefault(period.node, []).append(StoredPeriod(host, period))
+                evictions = reply.evictions.get(str(period.id), 0)
+                by_node.setdefault(period.node, []).append(StoredPeriod(host, period, evictions))
         self._db_names = db_names
         self._trees = {node: build_trees(copies) for node, copies in by_node.items()}
         self._primaries = sorted(sighting for reply in contents.values() for sighting in reply.primaries)
@@ -149,11 +151,15 @@ class History:
         """Return that of each db host, and of removed ones that have data in the range."""
         result = []
         for node in self._trees:
-            periods = [copy.period for copy in self._choose(node, time_range, MINUTE)]
+            copies = self._choose(node, time_range, MINUTE)
+            periods = [copy.period for copy in copies]
+            evictions = sum(copy.evictions for copy in copies)
             covered = TimeRange(periods[0].start, periods[-1].range.end) if periods else None
             seconds = sum(period.recorded_seconds for period in periods)
             if periods or node in self._db_names:
-                result.append(Coverage(node, covered, seconds, list(find_gaps(time_range, periods))))
+                result.append(
+                    Coverage(node, covered, seconds, list(find_gaps(time_range, periods)), evictions)
+                )
         return result
 
     def _list_contents(self, host: str) -> Contents | None:
