@@ -16,6 +16,9 @@ if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
 
 DATABASE_PLACEHOLDER = "DATABASE"
+SAFE_TO_TRUST = frozenset({"autoinc", "bloom", "insert_username", "moddatetime", "vector"})
+"""A trusted extension's scripts run as the superuser, in a schema that the caller controls. These scripts evaluate no
+expression and replace no object, and what they create gives no access to files, the network or other roles' data."""
 
 
 @dataclass(frozen=True)
@@ -67,6 +70,12 @@ def extension_packages(inventory: Inventory) -> dict[str, str]:
             if package.partition("=")[0] not in explicit:
                 found.setdefault(package, name)
     return found
+
+
+def trusted_extensions(inventory: Inventory) -> list[str]:
+    """Return the extensions that the image marks as trusted. The application's database always has pgvector."""
+    listed = {name for database in inventory.databases for name in database.extensions}
+    return sorted(SAFE_TO_TRUST & {"vector", *listed})
 
 
 def extension_libraries(inventory: Inventory) -> list[str]:

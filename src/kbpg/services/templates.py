@@ -19,7 +19,7 @@ import yaml as pyyaml
 from kbpg.hosts.trust import OLD_SUFFIX
 from kbpg.inventory import access_rules
 from kbpg.inventory.document import version_tuple
-from kbpg.inventory.extensions import extension_packages
+from kbpg.inventory.extensions import extension_packages, trusted_extensions
 from kbpg.inventory.patches import needed_patches, omitted_patches
 from kbpg.inventory.pooler_processes import (
     clients_per_process,
@@ -207,6 +207,7 @@ def _jinja_environment() -> Environment:
         database_connections=postgres.database_connections,
         drill_database=DRILL_DATABASE,
         extension_packages=extension_packages,
+        trusted_extensions=trusted_extensions,
         needed_patches=needed_patches,
         omitted_patches=omitted_patches,
         login_wait=proxy_limits.login_wait,

@@ -99,6 +99,11 @@ LABEL kbpg.smallest-ttl=10
 RUN ldconfig \
  && install -d -o 999 -g 999 -m 0700 /etc/patroni /var/lib/raft /var/lib/postgresql/data \
  && test "$(id -u postgres):$(id -g postgres)" = 999:999
+# Let a database's owner create these extensions, unless the base image's control file decides otherwise.
+RUN set -e; cd "$(pg_config --sharedir)/extension"; \
+    for name in vector; do \
+      grep -q '^ *trusted' $name.control || sed -i '$a trusted = true' $name.control; \
+    done
 USER 999:999
 # Check that the components work together, so that a mismatch fails the build and not a cluster.
 RUN patroni --version && postgres --version && psql --version && pg_rewind --version \
