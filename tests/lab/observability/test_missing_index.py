@@ -3,8 +3,18 @@
 import shlex
 
 import pytest
+from tests.lab.advice import follow, items_of
 
 LOOKUP = 'select * from "Order" where customer = 7'
+UNINDEXED_KEYS = """
+create table author (id int primary key);
+insert into author select generate_series(1, 20003);
+create table book as select generate_series(1, 20000) as author_id;
+create table essay as table book;
+alter table book add foreign key (author_id) references author on delete cascade;
+alter table essay add foreign key (author_id) references author deferrable initially deferred;
+analyze author, book, essay
+"""
 
 
 @pytest.mark.layout("backup")
@@ -40,3 +50,17 @@ def test_the_printed_command_indexes_a_replicas_statement(cluster):
     refused = cluster.kbpg("advise", "--since", "1h")
     assert refused.code != 0
     assert "the query history is not enabled" in refused.err
+
+
+@pytest.mark.layout("backup")
+def test_slow_deletes_get_indexes_for_their_foreign_keys(cluster):
+    with cluster.connect(cluster.proxies[0], 5432) as connection:
+        connection.execute(UNINDEXED_KEYS)
+        assert items_of(cluster, "missing-index") == []
+        connection.execute("delete from author where id in (20001, 20002, 20003)")
+
+    items = items_of(cluster, "missing-index")
+    assert sorted(each["object"] for each in items) == ["public.book", "public.essay"]
+    for item in items:
+        follow(item)
+    assert items_of(cluster, "missing-index") == []

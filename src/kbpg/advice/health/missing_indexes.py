@@ -8,6 +8,7 @@ from typing import Any
 import psycopg
 
 from kbpg.advice.health.index_search import Improvement, IndexSearch
+from kbpg.advice.health.key_lookups import KeyLookup, infer_key_lookups
 from kbpg.advice.health.model import Database, Item, Note
 from kbpg.advice.health.skipped import SkippedStatements
 from kbpg.advice.services.candidates import Candidate, Scan
@@ -29,8 +30,12 @@ STATEMENTS_SHOWN = 3
 
 
 def find_missing_indexes(database: Database) -> Iterator[Item | Note]:
+    tables = Tables(database.primary)
+    skipped = SkippedStatements(database.name, "got no index advice")
     workload = [each for each in database.workload if _is_expensive(each)]
+    workload += _expensive_key_lookups(database, tables, skipped)
     if not workload:
+        yield from skipped.notes()
         return
     try:
         load_hypopg(database.planner)
@@ -38,10 +43,8 @@ def find_missing_indexes(database: Database) -> Iterator[Item | Note]:
         yield Note(database.name, "missing indexes: the primary's image lacks hypopg; run kbpg apply-all")
         return
 
-    tables = Tables(database.primary)
     search = IndexSearch(database)
-    skipped = SkippedStatements(database.name, "got no index advice")
-    for planned in workload:
+    for planned in sorted(workload, key=lambda each: -each.statement.seconds):
         try:
             if reason := _examine(planned, tables, search):
                 skipped.add(planned.statement, reason)
@@ -66,6 +69,22 @@ def _is_expensive(planned: PlannedStatement) -> bool:
     return statement.calls >= MIN_CALLS and (
         statement.pages_per_call >= MIN_PAGES or planned.cost >= MIN_COST
     )
+
+
+def _expensive_key_lookups(
+    database: Database, tables: Tables, skipped: SkippedStatements
+) -> Iterator[PlannedStatement]:
+    """Both the pages and the cost must be high, because the pages may be those of another foreign key."""
+    for lookup in infer_key_lookups(database, tables, skipped):
+        if lookup.calls < MIN_CALLS or lookup.pages_per_call < MIN_PAGES:
+            continue
+        try:
+            planned = database.planner.plan(lookup)
+        except psycopg.Error as error:
+            skipped.add_error(lookup, error)
+            continue
+        if planned.cost >= MIN_COST:
+            yield planned
 
 
 def _examine(planned: PlannedStatement, tables: Tables, search: IndexSearch) -> str | None:
@@ -131,21 +150,30 @@ def _proposal(database: str, index: Candidate, improvements: Sequence[Improvemen
 
 def _describe(improvement: Improvement, index: Candidate) -> Iterator[str]:
     statement = improvement.statement
+    subject = "cost"
+    if isinstance(statement, KeyLookup):
+        subject = f"each lookup for the foreign key {statement.foreign_key} has cost"
+        statement = statement.cause
+    calls = "1 call" if statement.calls == 1 else f"{statement.calls:,} calls"
     yield statement.excerpt
     yield (
-        f"  {statement.calls:,} calls by {statement.role} on {', '.join(statement.nodes)}: "
+        f"  {calls} by {statement.role} on {', '.join(statement.nodes)}: "
         f"{statement.seconds:,.1f} s in total, {1000 * statement.seconds / statement.calls:,.1f} ms "
         f"and {statement.pages_per_call:,.0f} pages each"
     )
     others = "".join(f" and {each}" for each in improvement.after.used if each != index)
     yield (
-        f"  cost {improvement.before.cost:,.1f} now, {improvement.after.cost:,.1f} with this index{others}; "
+        f"  {subject} {improvement.before.cost:,.1f} now, {improvement.after.cost:,.1f} with this index{others}; "
         f"queryid {statement.queryid}"
     )
 
 
 def _improvement_to_json(improvement: Improvement) -> dict[str, Any]:
     statement = improvement.statement
+    foreign_key = None
+    if isinstance(statement, KeyLookup):
+        foreign_key = statement.foreign_key
+        statement = statement.cause
     return {
         "queryid": str(statement.queryid),
         "role": statement.role,
@@ -155,6 +183,7 @@ def _improvement_to_json(improvement: Improvement) -> dict[str, Any]:
         "total_seconds": statement.seconds,
         "cost_before": improvement.before.cost,
         "cost_after": improvement.after.cost,
+        "foreign_key": foreign_key,
     }
 
 

@@ -29,6 +29,8 @@ _READS_ROWS = re.compile(
     r"(?:[\s(]|--[^\n]*|/\*.*?\*/)*+(?:select|with|update|delete|merge|insert\b.*\bselect)\b",
     re.IGNORECASE | re.DOTALL,
 )
+_KEY_CHECK_SUFFIX = " FOR KEY SHARE OF x"
+"""A deferred foreign key check runs as the table's owner. A superuser's would be taken for a catalog query."""
 
 
 def read_recorded_workload(
@@ -73,7 +75,9 @@ def _select_statements(totals: Iterable[model.StatementTotal], superuser: str) -
         statement = total.statement
         if statement.queryid is None or statement.text is None or not total.usage.calls:
             continue
-        if is_internal(statement, superuser) or not _READS_ROWS.match(statement.text):
+        if is_internal(statement, superuser) and not statement.text.endswith(_KEY_CHECK_SUFFIX):
+            continue
+        if not _READS_ROWS.match(statement.text):
             continue
         selected.append(
             Statement(

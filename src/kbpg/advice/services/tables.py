@@ -104,14 +104,15 @@ class Tables:
 
     def __init__(self, connection: psycopg.Connection[Any]) -> None:
         self._connection = connection
-        self._by_leaf: dict[tuple[str, str], Table] = {}
+        self._by_name: dict[tuple[str, str], Table] = {}
 
     def scanned_by(self, scan: PlanNode) -> Table | None:
         """Return None for a system catalog, or a table that was dropped. Raises `psycopg.Error`."""
         key = (scan["Schema"], scan["Relation Name"])
-        if key not in self._by_leaf and (table := self._read(*key)):
-            self._by_leaf |= {(leaf.schema, leaf.relation): table for leaf in table.leaves}
-        return self._by_leaf.get(key)
+        if key not in self._by_name and (table := self._read(*key)):
+            self._by_name |= {(leaf.schema, leaf.relation): table for leaf in table.leaves}
+            self._by_name[key] = table
+        return self._by_name.get(key)
 
     def _read(self, schema: str, relation: str) -> Table | None:
         rows = self._connection.execute(_LEAVES_QUERY, [schema, relation]).fetchall()

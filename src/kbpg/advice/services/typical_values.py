@@ -23,6 +23,7 @@ _NODES_THAT_KEEP_ALL_ROWS = {"Seq Scan", "Sort", "Result", "LockRows", "ModifyTa
 _NODES_THAT_STOP_EARLY = {"Seq Scan", "Index Scan", "Limit", "Result", "LockRows"}
 _PARAMETER = r"(?P<is_age>\((?:now\(\)|CURRENT_TIMESTAMP|CURRENT_DATE) - )?(?P<parameter>\$\d+)(?(is_age)\))"
 _COMPARISON = re.compile(rf"\(\(?{COLUMN} (?P<operator>=|[<>]=?) {_PARAMETER}\)")
+_NAME_OR_PARAMETER = re.compile(r'"[^"]*"|\B\$\d+')
 # With row security, the role may not be allowed to see these values
 _VALUES_QUERY = """
 select c.reltuples, c.relpages, most_common_vals::text::text[], most_common_freqs, histogram_bounds::text::text[]
@@ -67,7 +68,9 @@ def with_typical_value(connection: psycopg.Connection[Any], planned: PlannedStat
     if comparison["is_age"]:
         [(value,)] = connection.execute("select (now() - %s::timestamptz)::text", [value])
     literal = Literal(value).as_string(connection)
-    text = re.sub(rf"{re.escape(comparison['parameter'])}\b", lambda _: literal, statement.text)
+    text = _NAME_OR_PARAMETER.sub(
+        lambda match: literal if match[0] == comparison["parameter"] else match[0], statement.text
+    )
     return replace(statement, text=text)
 
 
