@@ -52,7 +52,7 @@ def test_lists_of_all_lengths_are_one_statement(running_server, runtime):  # noq
     for length in (1, 2, 3, 3000):
         running_server.sql(f"select from pg_am where oid in ({', '.join('1' * length)}) limit 1")
     (cost,) = of_applications(runtime)
-    assert cost.statement.text == "select from pg_am where oid in ($1 /*, ... */) limit $3"
+    assert cost.statement.text == "select from pg_am where oid in ($1 /*, ... */) limit $2"
     for queryid in cost.queryids:
         assert [each.usage.calls for each in find_live_statement(runtime, "db-1", queryid)] == [4]
 

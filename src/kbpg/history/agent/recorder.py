@@ -26,6 +26,8 @@ MAX_RETRY_INTERVAL = 30.0
 """Seconds between connection attempts that PostgreSQL rejects, and logs."""
 TEXTS_PER_QUERY = 500
 """This many of the longest texts fit into the store's `HEADROOM`."""
+MERGE_BUDGET = 500_000
+"""Characters of savepoint and cursor commands per minute. Sampling pauses while they are parsed."""
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +85,8 @@ class Recording:
         with self._noting_problem():
             without_text = self._store.add(minute)
             for start in range(0, len(without_text), TEXTS_PER_QUERY):
-                self._store.set_texts(self._source.read_texts(without_text[start : start + TEXTS_PER_QUERY]))
+                texts = list(self._source.read_texts(without_text[start : start + TEXTS_PER_QUERY]))
+                self._store.set_texts(texts)
 
     def _verify(self, minute: Minute) -> None:
         """The collector's own samples are the marker: they take the same way as an application's statements."""
@@ -113,8 +116,12 @@ class Recording:
         stored_as = {key: value for key, value in self._stored_as.items() if key in reading.entries}
         if unknown := usage.keys() - stored_as.keys():
             stored_as |= {statement: statement for statement in unknown}
+            budget = MERGE_BUDGET
             for statement in self._source.read_texts(unknown, NAMING_COMMAND):
                 stored_as[statement.key] = as_shape(statement)
+                budget -= len(statement.text or "")
+                if budget < 0:
+                    break
         self._stored_as = stored_as
         self._minute.usage = sum_counters((stored_as[key], counters) for key, counters in usage.items())
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 from functools import lru_cache
-from itertools import pairwise
+from itertools import count
 from typing import NamedTuple
 
 from kbpg.history.agent.scrub import ELLIPSIS, scrub
@@ -23,12 +23,14 @@ NAMING_COMMAND = r"(?i)^\s*(savepoint|release|rollback|declare|fetch|move|close|
 
 _GENERATED_NAME = re.compile(r'"[^"0-9]*[0-9][^"]*"|(?<![\w$])[^\W0-9]+[0-9]\w*')
 _CURSOR_QUERY = re.compile(r"(?i)\sfor\s|;|\Z")
+_PARAMETER = re.compile(r"\$(?<!\w\$)[1-9][0-9]*")
+_LIST_KEYWORD = re.compile(r"(?i)\b(?:in|array|values|case|or)\b")
 _TOKEN = re.compile(
     r"""
     (?P<space> (?: \s | --[^\n]* | /\* .*? (?: \*/ | \Z ) )* )
     (?: (?P<value> (?: (?: (?<=[(\[,\ ]) - )? \$[0-9]+ | (?: '[^']*'? )+ | (?: null | default | true | false ) \b )
                    (?: :: \w+ (?: \([0-9, ]+\) )? (?: \[\] )? )* )
-      | is \s+ (?: not \s+ )? \w+ | \w[\w$]* | "[^"]*"? | . | \Z )
+      | is \s+ (?: not \s+ )? \w+ | \w[\w$]* | (?: "[^"]*"? \.? )+ | . | \Z )
     """,
     re.VERBOSE | re.DOTALL | re.IGNORECASE,
 )
@@ -54,11 +56,15 @@ class _Token(NamedTuple):
 
 @dataclass
 class _List:
-    """The rows of VALUES have no `closing` token. `item_start` is the position after the latest separator."""
+    """The rows of VALUES have no `closing` token.
+
+    The current item begins at `item_start` in the tokens, and at `item_offset` in the text.
+    """
 
     separator: str
     closing: str | None
     item_start: int
+    item_offset: int
     items: set[tuple[str, ...]] = field(default_factory=set)
 
 
@@ -69,9 +75,10 @@ def find_shape(text: str) -> Shape | None:
     if re.match(NAMING_COMMAND, text):
         text = _without_generated_name(scrub(text))
         is_naming = ANY_NAME in text
-    reducer = _Reducer()
-    for token, following in pairwise(map(_token, _TOKEN.finditer(text.removesuffix(ELLIPSIS)))):
-        reducer.add(token, following.key)
+    if not is_naming and not _LIST_KEYWORD.search(text):
+        return None
+    reducer = _Reducer(text.removesuffix(ELLIPSIS))
+    while reducer.advance():
         if len(reducer.open_lists) > MAX_DEPTH:
             return None
     if text.endswith(ELLIPSIS) or any(each.closing for each in reducer.open_lists):
@@ -84,35 +91,35 @@ def _without_generated_name(text: str) -> str:
     return _GENERATED_NAME.sub(ANY_NAME, command, count=1) + text[len(command) :]
 
 
-def _token(match: re.Match[str]) -> _Token:
-    if match["value"]:
-        return _Token(_VALUE, match[0])
-    word = match[0][len(match["space"]) :]
-    return _Token(word if word.startswith('"') else word.lower(), match[0])
-
-
 class _Reducer:
     """Copies tokens, and removes each item of a list that repeats an earlier one."""
 
-    def __init__(self) -> None:
+    def __init__(self, text: str) -> None:
         self.open_lists: list[_List] = []
         self.has_list = False
         self.has_omitted = False
         self._tokens: list[_Token] = []
+        self._source = _PARAMETER.sub("$1", text)
+        self._offset = 0
 
-    def add(self, token: _Token, following: str) -> None:
+    def advance(self) -> bool:
+        """Return False at the end of the text."""
+        token = self._peek()
         if not token.key:
-            return
+            return False
+        self._offset += len(token.text)
         if token.key not in ("(", ","):
             self._close(None)
         self._close(token.key)
         if self.open_lists and self._separates_items(token.key):
-            self._end_item(self.open_lists[-1])
-            self.open_lists[-1].item_start = len(self._tokens) + 1
-        if separator := self._separator_after(token.key, following):
-            self.open_lists.append(_List(separator, _CLOSING.get(token.key), len(self._tokens) + 1))
+            self._begin_next_item(self.open_lists[-1])
+        if separator := self._separator_after(token.key):
+            self.open_lists.append(
+                _List(separator, _CLOSING.get(token.key), len(self._tokens) + 1, self._offset)
+            )
             self.has_list |= separator != "or"
         self._tokens.append(token)
+        return True
 
     def finish(self) -> Shape:
         self._close(None)
@@ -124,13 +131,29 @@ class _Reducer:
         del self._tokens[end - 1 :]
         return Shape(self._key(), f"{self._text()} {ELLIPSIS}", is_truncated=True)
 
+    def _peek(self) -> _Token:
+        match = next(_TOKEN.finditer(self._source, self._offset))
+        word = _VALUE if match["value"] else match[0][len(match["space"]) :]
+        return _Token(word if word.startswith('"') else word.lower(), match[0])
+
+    def _begin_next_item(self, parent: _List) -> None:
+        """Exact repetitions are skipped, which is much faster than reading their tokens."""
+        self._end_item(parent)
+        item = self._source[parent.item_offset : self._offset]
+        while self._source.startswith(item * 2, self._offset):
+            self._offset += len(item)
+        parent.item_start = len(self._tokens) + 1
+        parent.item_offset = self._offset
+
     def _separates_items(self, key: str) -> bool:
         return key in (self.open_lists[-1].separator, "else")
 
-    def _separator_after(self, key: str, following: str) -> str | None:
+    def _separator_after(self, key: str) -> str | None:
         """Return None unless the token opens a list. Any parentheses may hold a list of alternatives."""
+        if key not in (*_CLOSING, "values"):
+            return None
         previous = self._tokens[-1].key if self._tokens else None
-        match previous, key, following:
+        match previous, key, self._peek().key:
             case (_, "(", "select" | "with"):
                 return "or"
             case ("in", "(", _) | ("array" | "[" | ",", "[", _) | (_, "values", "("):
@@ -160,4 +183,6 @@ class _Reducer:
         return "".join(f"{token.key} " for token in self._tokens)
 
     def _text(self) -> str:
-        return "".join(token.text for token in self._tokens).strip()
+        text = "".join(token.text for token in self._tokens).strip()
+        numbers = count(1)
+        return _PARAMETER.sub(lambda _: f"${next(numbers)}", text)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
@@ -186,7 +186,7 @@ class Source:
         )
         return Reading(entries, evictions, reset_at)
 
-    def read_texts(self, statements: Collection[Statement], beginning: str = "") -> list[Statement]:
+    def read_texts(self, statements: Collection[Statement], beginning: str = "") -> Iterator[Statement]:
         """Return those of the statements that pg_stat_statements still has, with their texts.
 
         `beginning` is a regular expression that these must match.
@@ -199,7 +199,7 @@ class Source:
             [statement.queryid for statement in statements],
             beginning,
         )
-        return [Statement(row.role, row.database, row.queryid, scrub(row.query)) for row in rows]
+        return (Statement(row.role, row.database, row.queryid, scrub(row.query)) for row in rows)
 
     def _find_extension(self) -> Any:
         for extension in self._fetch(_EXTENSION):
