@@ -223,3 +223,10 @@ def test_without_a_range_the_primary_is_read_as_in_earlier_releases(queries, mon
     assert document["evictions"] == {"db-2": 3}
     assert "db-2 reached pg_stat_statements.max 3 times" in queries()
     assert document["statements"][0].items() >= released.items()
+
+
+def test_waits_lists_internal_statements_only_on_request(queries, last_hour, monkeypatch):
+    monkeypatch.setattr("kbpg.history.health.own_statements._PROBES", (UPDATE.text,))
+    shown, everything = (queries("waits", *last_hour, "--json", *flags) for flags in ((), ("--all",)))
+    assert set(texts(everything)) - set(texts(shown)) == {UPDATE.text}
+    assert shown["load"] == everything["load"]

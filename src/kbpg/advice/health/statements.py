@@ -12,7 +12,8 @@ from kbpg.engine.model import Runtime
 from kbpg.errors import HostError
 from kbpg.history.agent import model
 from kbpg.history.agent.scrub import MAX_LENGTH
-from kbpg.history.health.statements import EXTENSION_SCHEMA_SQL, is_internal
+from kbpg.history.health.own_statements import is_internal
+from kbpg.history.health.statements import EXTENSION_SCHEMA_SQL
 from kbpg.history.services.reader import HistoryUnavailable, open_history
 from kbpg.time_range import RequestedRange
 

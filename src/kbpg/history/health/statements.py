@@ -13,7 +13,6 @@ from kbpg.health.activity import query_node
 from kbpg.history.agent.model import Statement, StatementTotal, Usage
 from kbpg.history.agent.scrub import ELLIPSIS, MAX_LENGTH, scrub
 from kbpg.history.agent.variants import Group, group_variants
-from kbpg.history.health.own_statements import is_internal as is_internal  # noqa: PLC0414, RUF100
 from kbpg.hosts import sql
 
 SortOrder = Callable[[Usage], float]
