@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -71,11 +72,24 @@ def diff(ctx: typer.Context, revision: RevisionArgument = None) -> None:
 
 @app.command()
 @declares(READ_LOST_FILES)
-def pull(ctx: typer.Context, revision: RevisionArgument = None) -> None:
+def pull(
+    ctx: typer.Context,
+    revision: RevisionArgument = None,
+    from_host: Annotated[
+        str | None,
+        typer.Option("--from-host", metavar="HOST", help="Trust this host's record if the hosts disagree."),
+    ] = None,
+    allow_path: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--allow-path", metavar="PATH", help="Accept this local path from the record; repeatable."
+        ),
+    ] = None,
+) -> None:
     """Replace the file with the applied inventory. Asks first if the file has edits that were never applied."""
-    from kbpg.cli.records import pull_inventory
+    from kbpg.cli.pull import pull_inventory
 
-    pull_inventory(ctx.obj, revision)
+    pull_inventory(ctx.obj, revision, from_host, allow_path or ())
 
 
 def print_inventory_summary(inventory: Inventory, how: str, *, as_json: bool) -> None:

@@ -40,6 +40,7 @@ from kbpg.operations.recover.host_files import HostFiles
 from kbpg.operations.recover.inventories import RecoveredInventories, arrange_files
 from kbpg.operations.recover.passwords import RecoveredPasswords, recover_passwords
 from kbpg.operations.recover.peer import reconstruct_peer
+from kbpg.records.agreement import Copies, require_second_host
 from kbpg.records.applied import APPLIED_STATE, AppliedRecord, SiteFiles, parse_record
 from kbpg.records.checkout import Checkout
 from kbpg.secret import Secret
@@ -47,6 +48,8 @@ from kbpg.services.layout import Layout
 from kbpg.text import escape_unprintable
 
 DEFAULT_BASE_DIR = Cluster.model_fields["base_dir"].default
+MAX_RECORDS_FOLLOWED = 10
+"""Each record may name hosts that have a newer one."""
 _OPTIONAL_HINT = "kbpg recover also works without --ask-app-password"
 app = command_group()
 
@@ -74,6 +77,10 @@ def recover(
     base_dir: Annotated[
         str, typer.Option("--base-dir", metavar="DIR", help="The cluster's base_dir.")
     ] = DEFAULT_BASE_DIR,
+    from_host: Annotated[
+        str | None,
+        typer.Option("--from-host", metavar="HOST", help="Trust this host's record if the hosts disagree."),
+    ] = None,
     ask_app_password: Annotated[
         bool,
         typer.Option(
@@ -109,7 +116,7 @@ def recover(
         journal = stack.enter_context(Journal(options.journal_directory, "recover", Redactor(), about))
         options.journals.append(journal)
         recovery = _Recovery(options, console, journal, stack, settings)
-        recovery.connect(address, base_dir)
+        recovery.connect(address, base_dir, from_host)
         recovery.write_inventories()
         recovery.write_credentials(ask_app_password=ask_app_password)
         raise typer.Exit(recovery.report())
@@ -132,7 +139,7 @@ class _Recovery:
 
     # --- Inventories ---
 
-    def connect(self, address: str, base_dir: str) -> None:
+    def connect(self, address: str, base_dir: str, from_host: str | None) -> None:
         """Connect to the hosts in the newest record: the first host may have been down during the last changes."""
         self._console.show_spinner("connecting to the hosts")
         options, path = self._options, f"{Layout(base_dir).state_dir}/{APPLIED_STATE.name}"
@@ -146,7 +153,7 @@ class _Recovery:
             passwords=options.passwords,
         )
         self._stack.callback(first.close)
-        newest = _newest_record({address: first}, path)
+        newest = _read_copies({address: first}, path).usable.get(address)
         if newest is None:
             raise KbpgError(
                 f"{address} has no usable record of an inventory in {path}",
@@ -154,14 +161,25 @@ class _Recovery:
                 "with kbpg init and run kbpg credentials recover",
             )
         options.patience = CONNECT_DEADLINE
-        while newest:
+        for _ in range(MAX_RECORDS_FOLLOWED):
             self._record = newest
             self._arrange(newest.revisions[-1].peer)
             self._hosts, self._unreachable = connect_all(
                 self._inventory, options, self._journal, self._console.prompter, self._stack
             )
-            newest = _newest_record(self._hosts, path, newer_than=self._record)
+            newest = self._choose_record(_read_copies(self._hosts, path, newest.cluster), from_host)
+            if newest == self._record:
+                break
         self._console.log(format_skipped_hosts(self._unreachable))
+
+    def _choose_record(self, copies: Copies, from_host: str | None) -> AppliedRecord:
+        if disagreement := copies.disagreement():
+            self._console.log_line("warning: " + "\n".join(disagreement.lines()), Style.WARNING)
+        if from_host:
+            return copies.from_host(from_host)
+        newest = max((*copies.usable.values(), self._record), key=lambda each: each.serial)
+        require_second_host(copies.with_sole_sources(newest).revisions[-1])
+        return newest
 
     def _arrange(self, peer: SiteFiles | None) -> None:
         """An inventory that already exists is used instead of the recorded one."""
@@ -182,8 +200,13 @@ class _Recovery:
         revision = self._record.revisions[-1]
         if self._inventory.site and revision.peer is None and self._inventory.peer_is_missing:
             self._reconstruct_peer()
+        sites = [self._inventory] if self._inventory.peer_is_missing else self._inventory.sites
+        validated = {
+            os.path.realpath(path) for site in sites for path in (site.path, site.shared_path) if path
+        }
         for path, text in self._files.texts.items():
-            self._new.add_inventory(path, text)
+            if os.path.realpath(path) in validated or os.path.lexists(path):
+                self._new.add_inventory(path, text)
         self._inventory = inventory = load(self._files.own)
         if self._files.own in self._new.written:
             Checkout(inventory.path, inventory.cluster.name).mark_seen(revision.id)
@@ -246,16 +269,10 @@ class _Recovery:
         return int(Exit.OK if all(gap.expected for gap in self._gaps) else Exit.DIFFERS)
 
 
-def _newest_record(
-    hosts: Mapping[str, Writer], path: str, newer_than: AppliedRecord | None = None
-) -> AppliedRecord | None:
-    copies = (parse_record(text, host) for host, text in HostFiles(hosts, [path]).all_copies(path).items())
-    usable = [each for each in copies if each and each.revisions]
-    if newer_than:
-        usable = [
-            each for each in usable if each.cluster == newer_than.cluster and each.serial > newer_than.serial
-        ]
-    return max(usable, key=lambda each: each.serial, default=None)
+def _read_copies(hosts: Mapping[str, Writer], path: str, cluster: str | None = None) -> Copies:
+    texts = HostFiles(hosts, [path]).all_copies(path)
+    found = {host: parse_record(text, host) for host, text in texts.items()}
+    return Copies({host: each for host, each in found.items() if not each or cluster in (None, each.cluster)})
 
 
 def _existing_content(path: Path) -> bytes | None:

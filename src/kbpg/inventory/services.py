@@ -358,18 +358,19 @@ class Ports(Section):
 # --- Fault drills ---
 
 
-Command = Annotated[tuple[Text, ...], Field(strict=False, min_length=1)]
+LocalCommand = Annotated[tuple[Text, ...], Field(strict=False, min_length=1)]
+"""Declares that the controller runs a key's value, which is therefore never taken from a host."""
 
 
 class Drills(Section):
     """How `kbpg drill` powers hosts off and on; not needed for a lab."""
 
-    power_off: Command | None = Field(
+    power_off: LocalCommand | None = Field(
         None,
         description="command, run on the controller, that cuts a host's power: a list of arguments, in which {host} "
         "and {address} are replaced (null: drills that need it cannot run)",
     )
-    power_on: Command | None = Field(
+    power_on: LocalCommand | None = Field(
         None, description="command, run on the controller, that powers a host on; a running host must stay on"
     )
 

@@ -17,10 +17,12 @@ from pydantic import BaseModel, Field
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.errors import Refused
+from kbpg.inventory.document import DocumentError, parse_yaml
 from kbpg.records.image_updates import ImageUpdates
 from kbpg.records.snapshot import may_expose_secret, take_snapshot, without_locations
 from kbpg.services.data_directory import parse_json_object
 from kbpg.services.state_file import StateFile
+from kbpg.text import escape_unprintable
 from kbpg.version import kbpg_version
 
 APPLIED_STATE = StateFile("applied.json")
@@ -29,6 +31,9 @@ STATE_FORMAT = 1
 MAX_REVISIONS = 100
 MAX_SUPERSEDED = 100
 """How many earlier values of each secret are recognized."""
+MAX_BYTES = 16 << 20
+MAX_VALUES = 500_000
+"""The limits of a record, also when it is decompressed. A parsed value takes far more memory than its text."""
 
 Result = Literal["applied", "partial", "failed", "unfinished"]
 
@@ -44,7 +49,7 @@ class Origin(BaseModel):
     commit: str | None
 
     def __str__(self) -> str:
-        return f"{self.who} at {self.at}"
+        return escape_unprintable(f"{self.who} at {self.at}")
 
 
 class SiteFiles(BaseModel):
@@ -57,7 +62,8 @@ class SiteFiles(BaseModel):
 class Revision(BaseModel):
     """An applied inventory. Unlike `number`, `id` is unique. For `guarded`, see `outdated.guarded_parts`.
 
-    `peer` has the other site's files, unless an earlier kbpg made the record.
+    `peer` has the other site's files, unless an earlier kbpg made the record. `sole_source` is a host that was
+    found to be the only one with this revision (`agreement.py`).
     """
 
     number: int
@@ -69,10 +75,26 @@ class Revision(BaseModel):
     guarded: dict[str, str]
     shared_text: str | None = None
     peer: SiteFiles | None = None
+    sole_source: str | None = None
 
     @property
     def files(self) -> SiteFiles:
         return SiteFiles(text=self.text, shared_text=self.shared_text)
+
+    @property
+    def is_yaml(self) -> bool:
+        try:
+            for site in filter(None, (self.files, self.peer)):
+                parse_yaml(site.text.encode())
+                if site.shared_text is not None:
+                    parse_yaml(site.shared_text.encode())
+        except DocumentError:
+            return False
+        return True
+
+    def is_same(self, other: Revision) -> bool:
+        """The result may differ, because a host can be lost during the run."""
+        return self.id == other.id and self == other.model_copy(update={"result": self.result})
 
 
 class SecretHistory(BaseModel):
@@ -122,7 +144,7 @@ class AppliedRecord(BaseModel):
     def redact_revisions(self) -> None:
         """Redact what an earlier kbpg recorded in plain text."""
         for index, each in enumerate(self.revisions):
-            if may_expose_secret(each.text, each.settings):
+            if may_expose_secret(each.text, each.settings) and each.is_yaml:
                 clean = take_snapshot(each.text, self.fingerprint, each.shared_text)
                 update = {
                     "text": clean.text,
@@ -138,7 +160,10 @@ class AppliedRecord(BaseModel):
     def to_text(self) -> str:
         """Every command reads the file, so the revisions, which are almost alike, are compressed."""
         fields = {"format": STATE_FORMAT, "kbpg": kbpg_version(), **self.model_dump()}
-        revisions = json.dumps(fields["revisions"][-MAX_REVISIONS:]).encode()
+        kept = fields["revisions"][-MAX_REVISIONS:]
+        while len(kept) > 1 and _exceeds_limits(json.dumps(kept)):
+            del kept[0]
+        revisions = json.dumps(kept).encode()
         fields["revisions"] = base64.b64encode(lzma.compress(revisions, preset=2)).decode()
         return json.dumps(fields) + "\n"
 
@@ -178,7 +203,9 @@ def with_recorded_images(context: Context, facts: Facts) -> Context:
 
 
 def parse_record(text: str, host: str) -> AppliedRecord | None:
-    """Return None if it is damaged. Raises `Refused` for a newer format."""
+    """Return None if it is damaged or too large. Raises `Refused` for a newer format."""
+    if _exceeds_limits(text):
+        return None
     fields = parse_json_object(text)
     if isinstance(fields.get("format"), int) and fields["format"] > STATE_FORMAT:
         raise Refused(
@@ -187,8 +214,22 @@ def parse_record(text: str, host: str) -> AppliedRecord | None:
             hint="upgrade kbpg on this machine",
         )
     try:
-        revisions = json.loads(lzma.decompress(base64.b64decode(fields["revisions"])))
+        revisions = json.loads(_decompress(base64.b64decode(fields["revisions"])))[-MAX_REVISIONS:]
         revisions = [{**each, "settings": without_locations(each["settings"])} for each in revisions]
-        return AppliedRecord.model_validate({**fields, "revisions": revisions})
-    except (AttributeError, KeyError, TypeError, ValueError, lzma.LZMAError):
+        record = AppliedRecord.model_validate({**fields, "revisions": revisions})
+        record.model_dump_json()  # fails for text that is not Unicode
+    except (AttributeError, KeyError, TypeError, ValueError, RecursionError, lzma.LZMAError):
         return None
+    return record if all(each.is_yaml for each in record.revisions[-1:]) else None
+
+
+def _decompress(packed: bytes) -> str:
+    decompressor = lzma.LZMADecompressor(memlimit=MAX_BYTES)
+    text = decompressor.decompress(packed, MAX_BYTES + 1).decode("ascii")
+    if not decompressor.eof or _exceeds_limits(text):
+        raise ValueError("truncated or too large")
+    return text
+
+
+def _exceeds_limits(text: str) -> bool:
+    return len(text) > MAX_BYTES or sum(map(text.count, ",[{")) > MAX_VALUES

@@ -4,23 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
+from typing import Annotated
 
-from pydantic import BaseModel
+from pydantic import AfterValidator, BaseModel
 
 from kbpg.engine.context import Context
+from kbpg.inventory.document import validate_printable
 
 UPDATE_PREFIX = "unattended-"
 """It begins the revision of an unattended update."""
 
+_Revision = Annotated[str, AfterValidator(validate_printable)]
+"""It is rendered into Dockerfiles, and so has the same limits as `build.revision`."""
+
 
 class ImageUpdates(BaseModel):
-    build_revision: str = ""
+    build_revision: _Revision = ""
     """The updates are in effect for as long as the inventory has this `build.revision`."""
-    current: dict[str, str] = {}
+    current: dict[str, _Revision] = {}
     """By image name, the revision that takes the place of `build.revision`."""
-    previous: dict[str, str] | None = None
+    previous: dict[str, _Revision] | None = None
     """What `current` was before the last update or rollback."""
-    unfinished: str | None = None
+    unfinished: _Revision | None = None
     """The revision of an update that is running or was interrupted."""
     failed_at: float | None = None
     """The Unix time at which a rollout last failed."""

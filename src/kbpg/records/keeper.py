@@ -18,6 +18,7 @@ from kbpg.inventory.load import parse, read_inventory_bytes
 from kbpg.inventory.model import Inventory
 from kbpg.local import YesNoPrompt, format_kbpg_command, parallel_map
 from kbpg.records import outdated
+from kbpg.records.agreement import Copies
 from kbpg.records.applied import (
     APPLIED_STATE,
     Origin,
@@ -84,7 +85,8 @@ class Records:
         copies = read_copies(self._context, facts)
         name = self._inventory.cluster.name
         self._serials = {host: each.serial if each else -1 for host, each in copies.items()}
-        self.record = newest_copy(self._context, copies)
+        self.copies = Copies(copies)
+        self.record = self.copies.with_sole_sources(newest_copy(self._context, copies))
         self._stored = self.record.model_dump()
         self.record.redact_revisions()
         self.checkout = Checkout(self._inventory.path, name, self._inventory.shared_path)
@@ -329,8 +331,10 @@ class Records:
             best = min(result, revisions[-1].result, key=("applied", "partial", "failed", "unfinished").index)
             revisions[-1] = revisions[-1].model_copy(update={"result": best})
             recorded = [revisions[-1].files, revisions[-1].peer]
-            if list(map(_recoverable_part, recorded)) != list(map(_recoverable_part, (own, peer))):
-                revisions[-1] = revisions[-1].model_copy(update={**own.model_dump(), "peer": peer})
+            differs = list(map(_recoverable_part, recorded)) != list(map(_recoverable_part, (own, peer)))
+            if differs or revisions[-1].sole_source:
+                update = {**own.model_dump(), "peer": peer, "sole_source": None}
+                revisions[-1] = revisions[-1].model_copy(update=update)
         else:
             revisions.append(
                 Revision(

@@ -1,86 +1,208 @@
-"""The files that `kbpg inventory pull` writes: the recorded ones, adapted to this controller."""
+"""The files that `kbpg inventory pull` writes: the recorded ones, with this controller's paths and commands."""
 
 from __future__ import annotations
 
 import os
+from dataclasses import dataclass
 from pathlib import Path
 
-from kbpg.inventory.document import Loc, decode_inventory, parse_yaml
+from kbpg.credentials import storage
+from kbpg.errors import KbpgError
+from kbpg.inventory.document import Loc, parse_yaml
 from kbpg.inventory.edit import FileChange, remove_key, replace_scalars, set_string_value
-from kbpg.inventory.load import local_paths, parse_site, read_inventory_bytes
+from kbpg.inventory.load import is_local_path, local_paths, parse_site, read_inventory_bytes
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.sources import SHARED_KEY
 from kbpg.local import expand_tilde
-from kbpg.records.applied import Revision, SiteFiles
-from kbpg.records.snapshot import PERSONAL_KEYS, Snapshot
+from kbpg.records.applied import SiteFiles
+from kbpg.records.snapshot import (
+    COMMAND_KEYS,
+    PERSONAL_KEYS,
+    Snapshot,
+    command_placeholder,
+    key_names,
+    labelled_key,
+    without_commands,
+)
+
+_PEER_KEY = ("site", "peer")
+_CREDENTIALS_KEY = ("credentials",)
 
 
-def pulled_files(inventory: Inventory, revision: Revision, local: Snapshot) -> list[FileChange]:
-    """Return the changes to the inventory and its shared file, which may be new. Raises `InventoryError`."""
-    text = local.reveal_in(revision.text)
-    text = _with_working_paths(text, decode_inventory(inventory.sources.own), inventory.path)
-    shared, peers_shared = _shared_file(inventory.path, text), inventory.sites[-1].shared_path
-    if shared and peers_shared and not shared.exists():
-        shared = peers_shared
-        text = replace_scalars(text, {SHARED_KEY: os.path.relpath(shared, inventory.directory.resolve())})
-    if (shared is None) == (inventory.shared_path is None):  # otherwise these keys may move between the files
-        text = _with_personal_keys(text, decode_inventory(inventory.sources.own))
-    changes = [FileChange(inventory.path, inventory.sources.own, text.encode())]
-    if shared and revision.shared_text is not None:
-        changes.append(_pulled_shared_file(shared, local.reveal_in(revision.shared_text)))
-    parse_site(
-        changes[0].after, inventory.path, {Path(os.path.realpath(each.path)): each.after for each in changes}
-    )
-    return changes
+@dataclass(frozen=True)
+class ForeignPath:
+    """A path on the controller that only the record names, and that the user must confirm."""
+
+    key: str
+    path: Path
 
 
-def _pulled_shared_file(file: Path, text: str) -> FileChange:
-    if not file.exists():
-        return FileChange(file, b"", text.encode())
-    before = read_inventory_bytes(file)
-    own = decode_inventory(before)
-    return FileChange(file, before, _with_personal_keys(_with_working_paths(text, own, file), own).encode())
+class Pull:
+    """Plans and validates the files, and writes none. `texts` still have placeholders for the secrets."""
 
+    def __init__(self, inventory: Inventory, local: Snapshot) -> None:
+        self.texts: dict[Path, str] = {}
+        self.foreign_paths: list[ForeignPath] = []
+        self.inventory = inventory
+        """This site's inventory once the files are written."""
+        self._before = inventory
+        self._local = local
 
-def pulled_peer_files(inventory: Inventory, peer: SiteFiles, local: Snapshot) -> dict[Path, str]:
-    """Return the other site's missing inventory and its shared file, pointed at this site's key files."""
-    file = inventory.sites[-1].path
-    text = local.reveal_in(peer.text)
-    values: dict[Loc, str | None] = {("site", "peer"): os.path.relpath(inventory.path.resolve(), file.parent)}
-    own_paths = local_paths(inventory.sources.root)
-    for loc, value in local_paths(parse_yaml(text)[0]).items():
-        if loc in own_paths and loc not in values and (loc == ("credentials",) or not _exists(file, value)):
-            values[loc] = os.path.relpath(
-                os.path.realpath(inventory.resolve_path(own_paths[loc])), file.parent
+    def add_own_site(self, files: SiteFiles) -> None:
+        """Raises `InventoryError`."""
+        file = self._before.path
+        text = self._with_own_paths(without_commands(files.text), file)
+        shared = _shared_file(file, text)
+        peers_shared = self._before.sites[-1].shared_path
+        if shared and peers_shared and not os.path.lexists(shared):
+            shared = _real(peers_shared)
+            text = replace_scalars(text, {SHARED_KEY: _relative(shared, file)})
+        self.texts[file] = text
+        if shared and files.shared_text is not None:
+            self._add_shared_file(shared, self._with_own_paths(without_commands(files.shared_text), shared))
+        for key in (*PERSONAL_KEYS, *COMMAND_KEYS):
+            self._keep_local_value(key)
+        self.inventory = self._validate(file)
+
+    def add_peer(self, files: SiteFiles) -> None:
+        """Add the other site's missing inventory. Raises `InventoryError`."""
+        file = self.inventory.sites[-1].path
+        self.texts[file] = self._for_peer(files.text, file)
+        shared = _shared_file(file, self.texts[file])
+        if (
+            shared
+            and files.shared_text is not None
+            and shared not in self.texts
+            and not os.path.lexists(shared)
+        ):
+            self._add_shared_file(shared, self._for_peer(files.shared_text, shared))
+        self._validate(file)
+
+    def changes(self) -> list[FileChange]:
+        return [
+            FileChange(file, self._content_before(file), self._local.reveal_in(text).encode())
+            for file, text in self.texts.items()
+        ]
+
+    def _content_before(self, file: Path) -> bytes:
+        if file == self._before.path:
+            return self._before.sources.own
+        return read_inventory_bytes(file) if os.path.lexists(file) else b""
+
+    def _add_shared_file(self, file: Path, text: str) -> None:
+        if file in map(_real, self.texts):
+            raise KbpgError(f"the recorded site.shared names an inventory, {file}")
+        self.texts[file] = text
+
+    def _validate(self, file: Path) -> Inventory:
+        """The paths are taken from the result, so that no way of writing a key escapes the check."""
+        contents = {_real(path): self._local.reveal_in(text).encode() for path, text in self.texts.items()}
+        site = parse_site(contents[_real(file)], file, contents)
+        root = site.sources.root
+        for loc, value in local_paths(root).items():
+            path = _resolve(file, value)
+            if not (self._is_in_use(loc, path) or self._is_new_in_working_directory(loc, path)):
+                self.foreign_paths.append(ForeignPath(labelled_key(root, loc), path))
+        return site
+
+    def _is_in_use(self, loc: Loc, path: Path) -> bool:
+        """Return whether the local files already name this path for the same purpose."""
+        implied = {_PEER_KEY: self._before.path, _CREDENTIALS_KEY: self._before.credentials_path}
+        if loc in implied and path == _real(implied[loc]):
+            return True
+        return any(
+            key_names(own)[-2:] == key_names(loc)[-2:] and _resolve(site.path, value) == path
+            for site in self._before.sites
+            for own, value in local_paths(site.sources.root).items()
+        )
+
+    def _is_new_in_working_directory(self, loc: Loc, path: Path) -> bool:
+        """An existing file may be private, and other programs run hidden files. kbpg appends to `known_hosts`."""
+        if os.path.lexists(path) or os.path.lexists(storage.encrypted_path(path)) or "ssh" in loc:
+            return False
+        if loc[0] == "site" and path.suffix not in (".yaml", ".yml"):
+            return False
+        directory = _real(self._before.directory)
+        if directory.parent.is_relative_to(Path.cwd()):  # the sites' directories are side by side
+            directory = directory.parent
+        return path.is_relative_to(directory) and not any(
+            name.startswith(".") for name in path.relative_to(directory).parts
+        )
+
+    def _own_paths(self, file: Path) -> dict[str, str]:
+        """Return this site's paths by key, as they are written in `file`."""
+        root = self.inventory.sources.root
+        found = {}
+        for loc, value in local_paths(root).items():
+            target = _resolve(self.inventory.path, value)
+            found[labelled_key(root, loc)] = (
+                value if _resolve(file, value) == target else _relative(target, file)
             )
-    text = replace_scalars(text, values)
-    shared = _shared_file(file, text)
-    if shared and peer.shared_text is not None:
-        return {file: text, shared: local.reveal_in(peer.shared_text)}
-    return {file: text}
+        return found
+
+    def _with_own_paths(self, text: str, file: Path) -> str:
+        root = parse_yaml(text)[0]
+        own = self._own_paths(file)
+        values = {}
+        for loc, recorded in local_paths(root).items():
+            kept = own.get(labelled_key(root, loc), recorded)
+            if kept != recorded:
+                values[loc] = kept
+        return replace_scalars(text, values)
+
+    def _for_peer(self, text: str, file: Path) -> str:
+        """The other site may have key files of its own. Where they do not exist, it gets this site's."""
+        root = parse_yaml(text)[0]
+        own = self._own_paths(file)
+        values = {
+            loc: own.get(labelled_key(root, loc), None if loc in PERSONAL_KEYS else recorded)
+            for loc, recorded in local_paths(root).items()
+            if not os.path.lexists(_resolve(file, recorded))
+        }
+        values[_PEER_KEY] = _relative(_real(self.inventory.path), file)
+        values[_CREDENTIALS_KEY] = _relative(_real(self.inventory.credentials_path), file)
+        return without_commands(replace_scalars(text, values))
+
+    def _keep_local_value(self, key: tuple[str, ...]) -> None:
+        """The record decides only whether the key is in the inventory or in the shared file."""
+        sources = self._before.sources
+        files = list(self.texts)
+        usual = files[-1] if sources.shared_sets(key) else files[0]
+        file = next((each for each in files if _value_in(self.texts[each], key) is not None), usual)
+        value = self._local_value(key, file)
+        text = self.texts[file]
+        if value != _value_in(text, key):
+            self.texts[file] = remove_key(text, key) if value is None else set_string_value(text, key, value)
+
+    def _local_value(self, key: tuple[str, ...], file: Path) -> str | None:
+        node = self._before.sources.root.find(key)[1]
+        if node is None or node.value is None:
+            is_for_both_sites = key == _CREDENTIALS_KEY and file != self._before.path
+            return _relative(_real(self._before.credentials_path), file) if is_for_both_sites else None
+        if key in COMMAND_KEYS:
+            return command_placeholder(key)
+        return self._own_paths(file)[".".join(key)] if is_local_path(key) else str(node.value)
+
+
+def _value_in(text: str, key: Loc) -> object:
+    node = parse_yaml(text)[0].find(key)[1]
+    return node.value if node else None
 
 
 def _shared_file(inventory: Path, text: str) -> Path | None:
     name = local_paths(parse_yaml(text)[0]).get(SHARED_KEY)
-    return Path(os.path.realpath(inventory.parent / expand_tilde(name))) if name else None
+    return _resolve(inventory, name) if name else None
 
 
-def _exists(inventory: Path, path: str) -> bool:
-    return os.path.lexists(os.path.realpath(inventory.parent / expand_tilde(path)))
+def _real(path: Path) -> Path:
+    return Path(os.path.realpath(path))
 
 
-def _with_personal_keys(pulled: str, local: str) -> str:
-    for key in PERSONAL_KEYS:
-        theirs, own = (
-            node.value if (node := parse_yaml(each)[0].find(key)[1]) else None for each in (pulled, local)
-        )
-        if theirs != own:
-            pulled = remove_key(pulled, key) if own is None else set_string_value(pulled, key, str(own))
-    return pulled
+def _resolve(file: Path, value: str) -> Path:
+    if not value.isprintable():
+        raise KbpgError(f"the recorded inventory has an invalid path: {value!a}")
+    return _real(file.parent / expand_tilde(value))
 
 
-def _with_working_paths(pulled: str, local: str, file: Path) -> str:
-    """Keep this controller's path where the recorded one does not exist, as after `kbpg recover`."""
-    own, theirs = (local_paths(parse_yaml(each)[0]) for each in (local, pulled))
-    values = {loc: own[loc] for loc, path in theirs.items() if loc in own and not _exists(file, path)}
-    return replace_scalars(pulled, values)
+def _relative(target: Path, file: Path) -> str:
+    return os.path.relpath(target, _real(file.parent))

@@ -12,12 +12,15 @@ from dataclasses import dataclass, field
 
 from kbpg.inventory import build_args
 from kbpg.inventory.document import Loc, Node, decode_inventory, parse_yaml
+from kbpg.inventory.edit import remove_key
 from kbpg.secret import MASK, should_mask_setting_value
 
 REDACTED = "kbpg-redacted-"
 """The prefix of the placeholder for a value that may be a secret."""
 PERSONAL_KEYS = (("ssh", "user"), ("ssh", "key"), ("ssh", "known_hosts"), ("credentials",))
 """Keys that may differ between the members of a team."""
+COMMAND_KEYS = (("drills", "power_off"), ("drills", "power_on"))
+"""The keys of type `LocalCommand`."""
 PRESENT = "present"
 RECONSTRUCTED_HEADER = """\
 # Reconstructed from the other site's configuration: only the hosts and their ports are known, and the rest is a copy.
@@ -27,7 +30,6 @@ RECONSTRUCTED_HEADER = """\
 Settings = Mapping[str, str]
 """Values by key, such as `db[db-1].address`."""
 
-_PLACEHOLDER = re.compile(rf"{REDACTED}\w+")
 _CONTROLLER_ONLY = re.compile(
     r"((db|proxies)\[.*\]\.)?ssh|credentials|drills|build\.(on|network|ca_bundle|wheels)"
 )
@@ -44,18 +46,24 @@ _COMMENT = re.compile(r"(?<!\S)#.*")
 
 @dataclass(frozen=True)
 class Snapshot:
-    """`hidden` has the YAML that each placeholder in `text` stands for. `settings` include the shared file's."""
+    """`hidden` has the YAML of each secret, by `key_names` and placeholder. `settings` include the shared file's."""
 
     text: str
     settings: Settings
-    hidden: Mapping[str, str] = field(repr=False)
+    hidden: Mapping[tuple[Loc, str], str] = field(repr=False)
     shared_text: str | None = None
 
     def reveal_in(self, text: str) -> str:
-        """Replace those placeholders of another snapshot's `text` whose values this one has."""
-        return without_drill_commands(
-            _PLACEHOLDER.sub(lambda found: self.hidden.get(found[0], found[0]), text)
-        )
+        """Replace those placeholders of another snapshot's `text` for which this one has a value under the same key.
+
+        Anywhere else, the secret would be recorded in plain text. A command that is not known becomes null.
+        """
+        for loc, node in reversed(list(parse_yaml(text)[0].walk())):
+            if node.raw and node.raw.startswith(REDACTED):
+                unknown = "null" if loc in COMMAND_KEYS else text[node.start : node.end]
+                value = self.hidden.get((key_names(loc), node.raw), unknown)
+                text = text[: node.start] + value + text[node.end :]
+        return text
 
     @property
     def is_reconstructed(self) -> bool:
@@ -64,12 +72,21 @@ class Snapshot:
     @property
     def unresolved_keys(self) -> list[str]:
         """The keys that already had a placeholder in the file."""
-        return [k for k, value in self.settings.items() if REDACTED in value and value not in self.hidden]
+        known = {placeholder for _, placeholder in self.hidden}
+        return [key for key, value in self.settings.items() if REDACTED in value and value not in known]
 
 
-def without_drill_commands(text: str) -> str:
-    """Only drills need them, so their placeholders must not block other commands."""
-    return re.sub(rf"{REDACTED}power_o(n|ff)\b", "null", text)
+def command_placeholder(key: Loc) -> str:
+    return f"{REDACTED}{key[-1]}"
+
+
+def without_commands(text: str) -> str:
+    """Remove each command that is not its placeholder: kbpg records nothing else. Raises `UsageError`."""
+    for key in COMMAND_KEYS:
+        node = parse_yaml(text)[0].find(key)[1]
+        if node and node.value not in (None, command_placeholder(key)):
+            text = remove_key(text, key)
+    return text
 
 
 def take_snapshot(text: str, fingerprint: Callable[[str], str], shared_text: str | None = None) -> Snapshot:
@@ -96,7 +113,7 @@ def may_expose_secret(text: str, settings: Settings) -> bool:
 
 
 def _snapshot_of_file(text: str, fingerprint: Callable[[str], str]) -> Snapshot:
-    root, hidden, parts, position = parse_yaml(text)[0], dict[str, str](), [], 0
+    root, hidden, parts, position = parse_yaml(text)[0], dict[tuple[Loc, str], str](), [], 0
     for loc, node, secret in _leaves(root, ()):
         last = node
         while last.children and text[last.start] not in "[{":  # a block ends with its last value
@@ -106,8 +123,12 @@ def _snapshot_of_file(text: str, fingerprint: Callable[[str], str]) -> Snapshot:
         position = max(start, end)
         if secret:
             value = json.dumps(node.value, ensure_ascii=False)
-            placeholder = f"{REDACTED}{loc[-1] if loc[0] == 'drills' else fingerprint(value)}"
-            hidden[placeholder] = node.raw if node.raw and not isinstance(node.value, str) else value
+            placeholder = (
+                command_placeholder(loc) if loc in COMMAND_KEYS else f"{REDACTED}{fingerprint(value)}"
+            )
+            hidden[key_names(loc), placeholder] = (
+                node.raw if node.raw and not isinstance(node.value, str) else value
+            )
             node.value, node.children = placeholder, {}
             parts.append(f"{loc[-1]}: {placeholder}")
         else:
@@ -160,12 +181,46 @@ def _flatten(node: Node, key: str) -> Iterator[tuple[str, str]]:
     elif isinstance(node.value, list) and ".settings." not in key:
         for index, child in node.children.items():
             if isinstance(child.value, dict):
-                label = next((child.value[n] for n in ("name", "type", "on") if n in child.value), index)
-                yield from _flatten(child, f"{key}[{label}]")
+                yield from _flatten(child, f"{key}[{_label(child, index)}]")
             else:
                 yield f"{key}[{child.value}]", PRESENT
     else:
         yield key, str(node.value) if isinstance(node.value, str) else json.dumps(node.value)
+
+
+def _label(entry: Node, index: str | int) -> str:
+    return str(next((entry.children[n].value for n in ("name", "type", "on") if n in entry.children), index))
+
+
+def key_names(loc: Loc) -> Loc:
+    return tuple(part for part in loc if isinstance(part, str))
+
+
+def labelled_key(root: Node, loc: Loc) -> str:
+    """Format ("db", 0, "address") as `db[db-1].address`."""
+    key = ""
+    for depth, part in enumerate(loc, 1):
+        key += f"[{_label(root.nearest(loc[:depth]), part)}]" if isinstance(part, int) else f".{part}"
+    return key.removeprefix(".")
+
+
+def all_values(text: str) -> Settings:
+    """Return everything in a file but comments: unlike its settings, also paths, nulls and the order of lists."""
+    root = parse_yaml(text)[0]
+    found: dict[str, str] = {}
+    for loc, node in root.walk():
+        if isinstance(node.value, list):
+            entries = [
+                _label(each, index) if each.children else each.value for index, each in node.children.items()
+            ]
+            value = json.dumps(entries, ensure_ascii=False)
+        elif loc and isinstance(loc[-1], str) and not node.children:
+            value = node.raw or json.dumps(node.value, ensure_ascii=False)
+        else:
+            continue
+        key = labelled_key(root, loc)
+        found[key] = f"{found[key]}; {value}" if key in found else value
+    return found
 
 
 def settings_with_ssh(text: str, shared_text: str | None) -> Settings:

@@ -23,7 +23,7 @@ def parse_json_object(text: str | None) -> dict[str, Any]:
     """Parse a JSON object; return {} if it is missing or invalid."""
     try:
         found = json.loads(text or "{}")
-    except ValueError:
+    except (ValueError, RecursionError):
         return {}
     return found if isinstance(found, dict) else {}
 

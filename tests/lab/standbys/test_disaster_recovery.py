@@ -31,6 +31,7 @@ class Operator:
 
     def __init__(self, lab, directory):
         self.directory, self._lab = directory, lab
+        self.age_key = directory.with_suffix(".key")
         directory.mkdir()
 
     def run(self, words, codes=(0,)):
@@ -38,7 +39,7 @@ class Operator:
         ran = subprocess.run(
             [*KBPG, *words],
             cwd=self.directory,
-            env=ENVIRONMENT,
+            env=ENVIRONMENT | {"KBPG_AGE_IDENTITY": str(self.age_key)},
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
@@ -120,6 +121,33 @@ def sites(bare):
     for host in SOURCE_HOSTS:
         power("start", host)
     shutil.rmtree(second.inventory.parent, ignore_errors=True)
+
+
+def test_recover_and_pull_with_two_sites_and_encrypted_credentials(sites, tmp_path):
+    first, second = sites
+    operator = Operator(second, tmp_path / "empty")
+    credentials = operator.directory / "credentials"
+    operator.recover(DB[1])
+    subprocess.run(["ssh-keygen", "-qt", "ed25519", "-N", "", "-C", "me", "-f", operator.age_key], check=True)
+    operator.run(["-i", "second/inventory.yaml", "credentials", "encrypt", f"{operator.age_key}.pub"])
+    encrypted = set(credentials.rglob("*.age"))
+    assert credentials / "postgres.env.age" in encrypted
+    for path in encrypted:
+        path.unlink()
+    assert "disagree" not in operator.recover(PROXY).stderr
+    assert set(credentials.rglob("*.age")) == encrypted
+
+    second.set("haproxy", drain_timeout="11m")
+    second.apply()
+    shutil.rmtree(operator.directory / "first")
+    assert (
+        "+haproxy.drain_timeout: 11m" in operator.follow("-i helsinki/inventory.yaml inventory pull").stderr
+    )
+    operator.follow("-i helsinki/inventory.yaml plan")
+    operator.run(["-i", "first/inventory.yaml", "inventory", "diff"])
+    contents = b"".join(path.read_bytes() for path in operator.directory.rglob("*") if path.is_file())
+    assert b"PRIVATE KEY" not in contents
+    assert secrets_of(first)["POSTGRES_SUPERPASS"].encode() not in contents
 
 
 def test_the_source_and_all_files_are_lost(sites, tmp_path):

@@ -13,6 +13,7 @@ from kbpg.local import format_kbpg_command
 from kbpg.operations.recover.inventories import RecoveredInventories
 from kbpg.records.applied import AppliedRecord
 from kbpg.records.snapshot import snapshot_of_contents
+from kbpg.text import escape_unprintable
 
 
 @dataclass(frozen=True)
@@ -49,6 +50,6 @@ def inventory_gaps(inventory: Inventory, record: AppliedRecord, files: Recovered
                     "replace the placeholder, or remove the key, before a command that applies the inventory"
                 )
                 yield Gap(f"{key} in {shown_path(site.path)}", "it may be a secret", remedy, expected=True)
-    for loc in sorted(loc for loc in files.dropped if loc[0] == "build"):
-        remedy = "it is null now; set it again before images are built"
+    for loc, path in files.dropped.items():
+        remedy = f"it is null now; if you need it, set it again (the record has {escape_unprintable(path)})"
         yield Gap(format_key_path(loc), "no host has this file", remedy, expected=True)

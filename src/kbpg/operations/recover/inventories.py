@@ -1,7 +1,7 @@
 """Turn a recorded revision into inventory files for a new directory.
 
 One site's inventory is in that directory, and two sites get a subdirectory each. Paths on the former controller mean
-nothing here, so every key that names a file is pointed into `credentials/`.
+nothing here, so every key that names a file is pointed into `credentials/`, or else becomes null.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from kbpg.inventory.document import Loc, Node, parse_yaml, validate_host_name
 from kbpg.inventory.edit import replace_scalars, set_value
 from kbpg.inventory.load import local_paths
 from kbpg.inventory.sources import SHARED_KEY
-from kbpg.local import DEFAULT_INVENTORY, expand_tilde
+from kbpg.local import DEFAULT_INVENTORY
 from kbpg.records.applied import SiteFiles
-from kbpg.records.snapshot import PERSONAL_KEYS, without_drill_commands
+from kbpg.records.snapshot import COMMAND_KEYS, PERSONAL_KEYS, without_commands
 
 CREDENTIALS_DIRECTORY = "credentials"
 SHARED_FILE = "shared.yaml"
@@ -43,12 +43,12 @@ _SITE_FILE_NAMES: Mapping[Loc, str] = {
 class RecoveredInventories:
     """`texts` has the files to write, and `own` is the reached site's inventory among them.
 
-    `dropped` are the keys that named a file which neither the hosts nor this machine have.
+    `dropped` are the keys that named a file which no host has, with the recorded paths.
     """
 
     own: Path
     texts: dict[Path, str] = field(default_factory=dict)
-    dropped: set[Loc] = field(default_factory=set)
+    dropped: dict[Loc, str] = field(default_factory=dict)
 
 
 def repository_file_name(kind: str, key: str) -> str:
@@ -78,6 +78,10 @@ def arrange_files(
     path = directory / name / DEFAULT_INVENTORY
     peer_name = site_name_in(peer.text) if peer else None
     peer_path = directory / (peer_name or f"peer-of-{name}") / DEFAULT_INVENTORY
+    if name == peer_name:
+        raise KbpgError(f"the recorded inventories of both sites have site.name {name}")
+    for link in filter(Path.is_symlink, (path.parent, peer_path.parent)):
+        raise KbpgError(f"{link} is a symbolic link", hint="run kbpg recover in an empty directory")
     found = RecoveredInventories(path)
     shared_path = directory / SHARED_FILE
     _Site(directory, own, path, peer_path, shared_path).add_to(found, ssh)
@@ -104,6 +108,7 @@ class _Site:
         for key, value in ssh.items():
             file = _file_that_sets(texts, ("ssh", key)) or self.path
             texts[file] = set_value(texts[file], ("ssh", key), value)
+            found.dropped.pop(("ssh", key), None)
         if self.peer_path and not _file_that_sets(texts, ("credentials",)):
             credentials = f"../{CREDENTIALS_DIRECTORY}/{_FILE_NAMES['credentials',]}"
             texts[self.path] = set_value(texts[self.path], ("credentials",), credentials)
@@ -114,10 +119,10 @@ class _Site:
         for loc, old in local_paths(root).items():
             if target := self._new_location(loc, root, file):
                 values[loc] = os.path.relpath(target, file.parent)
-            elif not _exists_here(old):
+            else:
                 values[loc] = None
-                found.dropped.add(loc)
-        return without_drill_commands(replace_scalars(text, values))
+                found.dropped[loc] = old
+        return replace_scalars(without_commands(text), values | dict.fromkeys(COMMAND_KEYS))
 
     def _new_location(self, loc: Loc, root: Node, file: Path) -> Path | None:
         """Return None for a file that no host has, such as an SSH key."""
@@ -135,8 +140,3 @@ class _Site:
 
 def _file_that_sets(texts: Mapping[Path, str], loc: Loc) -> Path | None:
     return next((file for file, text in texts.items() if parse_yaml(text)[0].find(loc)[1]), None)
-
-
-def _exists_here(path: str) -> bool:
-    file = Path(expand_tilde(path))
-    return file.is_absolute() and os.access(file, os.R_OK)
