@@ -28,6 +28,7 @@ from kbpg.engine.options import Options
 from kbpg.errors import CredentialsError, Exit, InventoryError, KbpgError, Refused, describe_os_error
 from kbpg.prompts import Prompter, running_spinners
 from kbpg.secret import Mask, Secret, mask_json_strings
+from kbpg.text import escape_controls
 
 if TYPE_CHECKING:
     from rich.console import Console as RichConsole
@@ -44,7 +45,7 @@ EXIT_INTERRUPTED = 130
 def print_stderr(*lines: str) -> None:
     """Print lines on standard error, ignoring a closed stream."""
     try:
-        print(*lines, sep="\n", file=sys.stderr, flush=True)
+        print(*map(escape_controls, lines), sep="\n", file=sys.stderr, flush=True)
     except OSError:
         sys.stderr = Path(os.devnull).open("w")  # noqa: SIM115 (the interpreter flushes it at exit)
 
@@ -231,7 +232,7 @@ class Console:
     def confirm(self, question: str) -> bool:
         """Ask a yes/no question on the terminal; any answer other than yes means no."""
         self.stop_spinner()
-        self._err.write(f"{self._mask(question)} [y/N] ")
+        self._err.write(f"{escape_controls(self._mask(question))} [y/N] ")
         self._err.flush()
         return sys.stdin.readline().strip().lower() in ("y", "yes")
 
@@ -266,7 +267,7 @@ class Console:
     def show_spinner(self, doing: str) -> None:
         """On a terminal, show a spinner with the current activity and its elapsed time."""
         with self._lock:
-            self._doing, self._since = self._mask(doing), time.monotonic()
+            self._doing, self._since = escape_controls(self._mask(doing)), time.monotonic()
             if self._terminal and self._live is None:
                 self._live = self._create_spinner()
                 self._live.start()
@@ -280,7 +281,7 @@ class Console:
             live.stop()
 
     def _write_lines(self, stream: TextIO, lines: Iterable[Line]) -> None:
-        lines = [replace(line, text=self._mask(line.text)) for line in lines]
+        lines = [replace(line, text=escape_controls(self._mask(line.text).rstrip())) for line in lines]
         with self._lock:
             spinning = stream is self._err and self._live is not None
             if not spinning and not (self._color and stream.isatty()):
@@ -358,7 +359,7 @@ def live_screen(*, color: bool) -> Iterator[Draw]:
     with Live(console=console, auto_refresh=False, vertical_overflow="crop") as live:
 
         def draw(lines: Iterable[Line]) -> None:
-            styled = (Text(line.text, line.style.strip() if color else "") for line in lines)
+            styled = (Text(escape_controls(line.text), line.style.strip() if color else "") for line in lines)
             text = Text("\n", no_wrap=True, overflow="ellipsis").join(styled)
             live.update(text, refresh=True)
 
