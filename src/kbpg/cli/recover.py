@@ -162,6 +162,8 @@ class _Recovery:
             )
         options.patience = CONNECT_DEADLINE
         for _ in range(MAX_RECORDS_FOLLOWED):
+            if not newest.revisions[-1].is_yaml:
+                raise KbpgError("the recorded inventory is damaged", hint="try another host")
             self._record = newest
             self._arrange(newest.revisions[-1].peer)
             self._hosts, self._unreachable = connect_all(

@@ -25,10 +25,12 @@ class Copies:
         return self.usable[host]
 
     def with_sole_sources(self, record: AppliedRecord) -> AppliedRecord:
-        """Mark the revisions that only one of several hosts has. The mark stays when kbpg copies them to the others."""
+        """Mark the revisions that only one of several hosts has. The mark is copied to the others with them."""
+        if all(each == record for each in self.usable.values()):
+            return record
         revisions = []
         for each in record.revisions:
-            hosts = self._hosts_having(each)
+            hosts = self._hosts_having(each, as_newest=each is record.revisions[-1])
             is_sole = len(hosts) == 1 and len(self.usable) > 1
             revisions.append(each.model_copy(update={"sole_source": hosts[0]}) if is_sole else each)
         return record.model_copy(update={"revisions": revisions})
@@ -39,8 +41,11 @@ class Copies:
             return None
         return KbpgError("the hosts disagree about the newest inventory", detail=lines)
 
-    def _hosts_having(self, revision: Revision) -> list[str]:
-        return [host for host, copy in self.usable.items() if any(map(revision.is_same, copy.revisions))]
+    def _hosts_having(self, revision: Revision, *, as_newest: bool) -> list[str]:
+        start = -1 if as_newest else 0
+        return [
+            host for host, copy in self.usable.items() if any(map(revision.is_same, copy.revisions[start:]))
+        ]
 
     def _describe(self) -> list[str]:
         """Return one line for each group of hosts with the same newest revision."""

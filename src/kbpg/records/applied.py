@@ -220,7 +220,7 @@ def parse_record(text: str, host: str) -> AppliedRecord | None:
         record.model_dump_json()  # fails for text that is not Unicode
     except (AttributeError, KeyError, TypeError, ValueError, RecursionError, lzma.LZMAError):
         return None
-    return record if all(each.is_yaml for each in record.revisions[-1:]) else None
+    return record
 
 
 def _decompress(packed: bytes) -> str:

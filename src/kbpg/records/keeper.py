@@ -331,8 +331,10 @@ class Records:
             best = min(result, revisions[-1].result, key=("applied", "partial", "failed", "unfinished").index)
             revisions[-1] = revisions[-1].model_copy(update={"result": best})
             recorded = [revisions[-1].files, revisions[-1].peer]
-            differs = list(map(_recoverable_part, recorded)) != list(map(_recoverable_part, (own, peer)))
-            if differs or revisions[-1].sole_source:
+            is_doubtful = revisions[-1].sole_source or not revisions[-1].is_yaml
+            if is_doubtful or list(map(_recoverable_part, recorded)) != list(
+                map(_recoverable_part, (own, peer))
+            ):
                 update = {**own.model_dump(), "peer": peer, "sole_source": None}
                 revisions[-1] = revisions[-1].model_copy(update=update)
         else:

@@ -55,7 +55,7 @@ class Pull:
         shared = _shared_file(file, text)
         peers_shared = self._before.sites[-1].shared_path
         if shared and peers_shared and not os.path.lexists(shared):
-            shared = _real(peers_shared)
+            shared = peers_shared
             text = replace_scalars(text, {SHARED_KEY: _relative(shared, file)})
         self.texts[file] = text
         if shared and files.shared_text is not None:
@@ -90,7 +90,7 @@ class Pull:
         return read_inventory_bytes(file) if os.path.lexists(file) else b""
 
     def _add_shared_file(self, file: Path, text: str) -> None:
-        if file in map(_real, self.texts):
+        if _real(file) in map(_real, self.texts):
             raise KbpgError(f"the recorded site.shared names an inventory, {file}")
         self.texts[file] = text
 
@@ -100,7 +100,7 @@ class Pull:
         site = parse_site(contents[_real(file)], file, contents)
         root = site.sources.root
         for loc, value in local_paths(root).items():
-            path = _resolve(file, value)
+            path = _real(_resolve(file, value))
             if not (self._is_in_use(loc, path) or self._is_new_in_working_directory(loc, path)):
                 self.foreign_paths.append(ForeignPath(labelled_key(root, loc), path))
         return site
@@ -111,7 +111,7 @@ class Pull:
         if loc in implied and path == _real(implied[loc]):
             return True
         return any(
-            key_names(own)[-2:] == key_names(loc)[-2:] and _resolve(site.path, value) == path
+            key_names(own)[-2:] == key_names(loc)[-2:] and _real(_resolve(site.path, value)) == path
             for site in self._before.sites
             for own, value in local_paths(site.sources.root).items()
         )
@@ -138,6 +138,9 @@ class Pull:
             found[labelled_key(root, loc)] = (
                 value if _resolve(file, value) == target else _relative(target, file)
             )
+        if file == self.inventory.shared_path and self.inventory.sources.shared:
+            shared = parse_yaml(self.inventory.sources.shared)[0]
+            found |= {labelled_key(shared, loc): value for loc, value in local_paths(shared).items()}
         return found
 
     def _with_own_paths(self, text: str, file: Path) -> str:
@@ -199,9 +202,11 @@ def _real(path: Path) -> Path:
 
 
 def _resolve(file: Path, value: str) -> Path:
+    """The last name may be a symbolic link: other paths start from its directory, not from its target's."""
     if not value.isprintable():
         raise KbpgError(f"the recorded inventory has an invalid path: {value!a}")
-    return _real(file.parent / expand_tilde(value))
+    path = file.parent / expand_tilde(value)
+    return _real(path.parent) / path.name
 
 
 def _relative(target: Path, file: Path) -> str:

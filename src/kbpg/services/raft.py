@@ -34,7 +34,7 @@ from kbpg.services.docker import ContainerProbe
 from kbpg.services.files import FileState, make_directory
 from kbpg.services.layout import OWNER, PATRONI
 from kbpg.services.quorum import ConsensusMember, MemberFact
-from kbpg.services.state_file import RAFT_REBUILD_STATE
+from kbpg.services.state_file import RAFT_REBUILD_STATE, is_plain_name
 from kbpg.wait import Poll
 
 if TYPE_CHECKING:
@@ -45,8 +45,9 @@ if TYPE_CHECKING:
 
 
 def rebuild_start_time(note: FileState | None) -> str:
-    """Return the start time in a rebuild's state file, such as 20261123T154501Z; "" without a file."""
-    return str(parse_json_object(note.text).get("id") or "") if note else ""
+    """Return the start time in a rebuild's state file, such as 20261123T154501Z; "" without a valid one."""
+    started = parse_json_object(note.text).get("id") if note else None
+    return str(started) if is_plain_name(started) else ""
 
 
 def require_no_unfinished_rebuild(runtime: Runtime, host: str) -> None:

@@ -124,6 +124,8 @@ def _parse_running_config(found: Mapping[str, Any]) -> RunningPatroniConfig:
 
 def _parse_secrets_file(text: str) -> RunningPatroniConfig:
     """Parse kbpg's secrets file, which has no scope and no name."""
+    if any(isinstance(event, yaml.AliasEvent) for event in yaml.parse(text)):
+        raise ValueError("an alias can expand without limit")
     found = yaml.safe_load(text)
     rest = found["restapi"]["authentication"]
     roles, store = found["postgresql"]["authentication"], found.get("etcd3") or found["raft"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -21,6 +22,10 @@ _STORED_SPELLINGS: dict[tuple[str, ...], tuple[str, ...]] = {
 }
 """A command identifies its change, so the file keeps the spelling that every release recognizes."""
 _CURRENT_SPELLINGS = {stored: current for current, stored in _STORED_SPELLINGS.items()}
+_FINISHING_COMMAND = re.compile(
+    r"credentials (renew-tls|replace-ca finish)|access revoke \w+( --disconnect)?"
+)
+"""Users run the command as printed, so a host's file can name only these instead of `APPLY_TO_ALL_SITES`."""
 
 
 @dataclass(frozen=True)
@@ -49,6 +54,8 @@ def pending_changes(context: Context, facts: Facts) -> list[SharedChange]:
             for each in parse_json_object((file and file.text) or "")["changes"]:
                 stored = tuple(map(str, each["command"]))
                 command = _CURRENT_SPELLINGS.get(stored, stored)
+                if not _FINISHING_COMMAND.fullmatch(" ".join(command)):
+                    command = APPLY_TO_ALL_SITES
                 found.append(SharedChange(str(each["description"]), command, bool(each["revokes_access"])))
     return list(dict.fromkeys(found))
 

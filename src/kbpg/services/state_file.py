@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
@@ -74,6 +75,11 @@ class StateFile:
         for name in names:
             with suppress(HostError) if name in optional else nullcontext():
                 self.remove(runtime.context, _connected_host(runtime, name))
+
+
+def is_plain_name(value: object) -> bool:
+    """Return whether a value from one host can be part of a path, a shell command or SQL on another."""
+    return isinstance(value, str) and bool(re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}", value))
 
 
 def _connected_host(runtime: Runtime, name: str) -> Writer:

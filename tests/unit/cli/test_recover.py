@@ -153,9 +153,10 @@ class Disaster:
     def recover(self, options="", code=0):
         return self.kbpg(f"recover admin@192.0.2.2 {options}", code)
 
-    def edit_revisions(self, change):
-        for host in self.hosts.values():
+    def edit_revisions(self, change, *names):
+        for host in map(self.hosts.get, names or self.hosts):
             record = json.loads(host.files[RECORD].content)
+            record["serial"] += 1
             revisions = [
                 change(each) for each in json.loads(lzma.decompress(base64.b64decode(record["revisions"])))
             ]
@@ -260,12 +261,14 @@ def test_what_is_missing_is_named_and_a_second_run_replaces_nothing(disaster):
     assert before.items() <= all_files().items()
 
 
-def test_the_newest_record_counts(disaster):
+def test_a_newer_record_on_one_host_must_be_chosen(disaster):
     outdated = disaster.hosts["b-db"].files[RECORD]
     (disaster.old / "common.yaml").write_text(f"{SHARED}ssh: {{port: 2222}}\n")
     disaster.kbpg(f"-i {disaster.old}/b.d/inventory.yaml apply-all")
     disaster.hosts["b-db"].files[RECORD] = outdated
-    disaster.recover()
+    assert "recorded only by b-proxy" in disaster.recover("--yes", 1)
+    assert not all_files()
+    assert "the hosts disagree" in disaster.recover("--from-host b-proxy")
     assert load("b/inventory.yaml").ssh.port == 2222
 
 

@@ -62,7 +62,7 @@ def empty_site(cluster):
 
 def upgrade(cluster, phase=upgrade_state.RUNNING, serving=16):
     old = upgrade_state.Side(16, None, None, ("db-1", "db-2"))
-    new = upgrade_state.Side(17, "/pg17/", None, ("db-3",))
+    new = upgrade_state.Side(17, "pg17", None, ("db-3",))
     role = upgrade_state.STANDBY if PEER_FILE.exists() else None
     state = upgrade_state.Upgrade("stamp", False, old, new, serving, phase, role=role)
     cluster.write_state("upgrade.json", json.dumps(asdict(state)))

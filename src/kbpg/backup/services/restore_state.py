@@ -13,7 +13,7 @@ from kbpg.agent.codec import from_json
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.errors import Refused
 from kbpg.phases import Begins, Phase, RecordedProgress
-from kbpg.services.state_file import RESTORE_STATE
+from kbpg.services.state_file import RESTORE_STATE, is_plain_name
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -88,12 +88,19 @@ def cutovers_by_host(context: Context, facts: Facts, names: Iterable[str]) -> di
         with suppress(NotKnown):
             note = facts.get(RESTORE_STATE.fact(context), name)
             try:
-                found[name] = from_json(Cutover, json.loads(note.text or "")) if note else None
-            except ValueError:
+                found[name] = _parse_cutover(note.text or "") if note else None
+            except (ValueError, RecursionError):
                 damaged.append(name)
     if damaged:
         raise _damaged_state_error(context, damaged, found)
     return found
+
+
+def _parse_cutover(text: str) -> Cutover:
+    change = from_json(Cutover, json.loads(text))
+    if not all(map(is_plain_name, (change.name, change.stamp, change.to, change.leaving or change.to))):
+        raise ValueError("invalid name")
+    return change
 
 
 def _damaged_state_error(

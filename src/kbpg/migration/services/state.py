@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -11,7 +13,7 @@ from kbpg.errors import Refused
 from kbpg.migration.agent import FENCED, UPGRADE
 from kbpg.phases import Begins, Phase, RecordedProgress
 from kbpg.services.sql_facts import RowsFact
-from kbpg.services.state_file import IMPORT_STATE, UPGRADE_STATE, StateFile
+from kbpg.services.state_file import IMPORT_STATE, UPGRADE_STATE, StateFile, is_plain_name
 
 if TYPE_CHECKING:
     from kbpg.engine.facts import Facts
@@ -192,34 +194,66 @@ class Import:
         return f"{self.source['host']}:{self.source.get('port', '5432')}/{self.source['dbname']}"
 
 
-def _newest(file: StateFile, context: Context, facts: Facts) -> dict[str, Any] | None:
+State = TypeVar("State", bound=Upgrade | Import)
+
+
+def _newest(file: StateFile, parse: Callable[[Any], State], context: Context, facts: Facts) -> State | None:
     states = []
     for host in context.inventory.db:
         if found := facts.get_or_none(file.fact(context), host.name):
             try:
-                states.append(json.loads(found.text or ""))
-            except ValueError as error:
+                states.append(parse(json.loads(found.text or "")))
+            except (KeyError, TypeError, ValueError, RecursionError) as error:
                 raise Refused(
                     f"{host.name}: {file.path(context)} is damaged", hint="copy it from another db host"
                 ) from error
-    return max(states, key=lambda each: int(each["serial"]), default=None)
+    return max(states, key=lambda each: each.serial, default=None)
+
+
+def _validate(names: Iterable[object], numbers: Iterable[object]) -> None:
+    if not all(map(is_plain_name, names)) or not all(isinstance(each, int) for each in numbers):
+        raise ValueError("invalid name or number")
+
+
+def _parse_upgrade(found: Any) -> Upgrade:
+    sides = {key: Side(**{**found[key], "hosts": tuple(found[key]["hosts"])}) for key in ("old", "new")}
+    state = Upgrade(**{**found, **sides, "databases": tuple(found["databases"])})
+    _validate([state.stamp], [state.serial, state.serving])
+    for side in sides.values():
+        _validate(filter(None, (side.namespace, *side.hosts)), [side.major])
+    return state
+
+
+def _parse_import(found: Any) -> Import:
+    state = Import(**found)
+    _validate([state.stamp], [state.serial])
+    return state
+
+
+def _with_declared_images(state: Upgrade, declared: str | None) -> Upgrade:
+    """The controller builds from the base images, so they follow from the inventory, whatever a host records."""
+
+    def with_image(side: Side) -> Side:
+        version = rf"(?<=pg)({state.old.major}|{state.new.major})(?!\d)"
+        image, count = re.subn(version, str(side.major), declared or "")
+        return replace(side, base_image=image if count and "@" not in image else None)
+
+    return replace(state, old=with_image(state.old), new=with_image(state.new))
 
 
 def find_upgrade(context: Context, facts: Facts) -> Upgrade | None:
     """Return the upgrade in progress, from facts that include `UPGRADE_STATE`."""
-    found = _newest(UPGRADE_STATE, context, facts)
+    found = _newest(UPGRADE_STATE, _parse_upgrade, context, facts)
     if found is None:
         return None
-    concerns_only_the_other_site = found.get("role") == STANDBY or found["phase"] == AWAITING_STANDBY
+    concerns_only_the_other_site = found.role == STANDBY or found.phase == AWAITING_STANDBY
     if concerns_only_the_other_site and not context.inventory.site:
         return None
-    sides = {key: Side(**{**found[key], "hosts": tuple(found[key]["hosts"])}) for key in ("old", "new")}
-    return Upgrade(**{**found, **sides, "databases": tuple(found["databases"])})
+    return _with_declared_images(found, context.declared.build.images.pgvector)
 
 
 def find_import(context: Context, facts: Facts) -> Import | None:
-    found = _newest(IMPORT_STATE, context, facts)
-    return Import(**found) if found else None
+    return _newest(IMPORT_STATE, _parse_import, context, facts)
 
 
 def read_state_files(runtime: Runtime) -> Facts:
@@ -227,9 +261,6 @@ def read_state_files(runtime: Runtime) -> Facts:
     return runtime.refresh_facts(
         {host.name: files for host in runtime.context.inventory.db if host.name in runtime.hosts}
     )
-
-
-State = TypeVar("State", bound=Upgrade | Import)
 
 
 class MigrationProgress(RecordedProgress[State]):

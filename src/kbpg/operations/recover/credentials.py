@@ -20,6 +20,12 @@ from kbpg.operations.recover.passwords import RecoveredPasswords
 from kbpg.secret import Secret
 
 
+def _disputes(files: key_files.RecoveredFiles) -> Iterator[Gap]:
+    for path, hosts in files.disputed.items():
+        remedy = f"kbpg has used that of {hosts[0]}: check it before you apply the inventory"
+        yield Gap(f"a verified {shown_path(path)}", f"{', '.join(hosts)} have different copies", remedy)
+
+
 class CredentialsWriter:
     def __init__(self, inventory: Inventory, hosts: Mapping[str, Writer], new: NewFiles) -> None:
         self._inventory = inventory
@@ -35,6 +41,7 @@ class CredentialsWriter:
             self._gaps += self._password_gaps(passwords)
         named = key_files.recover_named_files(inventory, self._hosts)
         self._add_secrets(named.contents)
+        self._gaps += _disputes(named)
         for path in (each for each in named.missing if not each.exists()):
             remedy = "copy it there, or run this command again when more hosts are up"
             self._gaps.append(Gap(shown_path(path), "no reachable host has it", remedy))
@@ -61,7 +68,9 @@ class CredentialsWriter:
     def _write_certificates(self) -> None:
         """Certificates from another CA than the directory's would be unusable there."""
         inventory = self._inventory
-        found = key_files.recover_certificates(inventory, self._hosts)
+        certificates = key_files.recover_certificates(inventory, self._hosts)
+        self._gaps += _disputes(certificates)
+        found = certificates.contents
         ca = certificate_directory(inventory) / CA_FILE
         if ca in found:
             self._add_secrets({ca: found.pop(ca)})

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.gather import gather
@@ -30,3 +30,8 @@ class HostFiles:
         """A host that was down during a change may have an older copy."""
         copies = list(self.all_copies(path).values())
         return max(copies, key=copies.count, default=None)
+
+    def majority(self, path: str, hosts: Collection[str]) -> str | None:
+        """Return the content that more than half of these hosts have."""
+        copies = [self.on(name, path) for name in hosts]
+        return next((each for each in copies if 2 * copies.count(each) > len(copies)), None)

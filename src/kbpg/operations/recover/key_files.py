@@ -31,31 +31,46 @@ FORMER_CA_ON_HOST = "former-ca.crt"
 
 @dataclass
 class RecoveredFiles:
-    """`missing` are the files that the inventory names, and no reachable host has."""
+    """`missing` are the files that the inventory names, and no reachable host has.
+
+    `disputed` has the hosts whose copies of a file differ without a majority; `contents` has the first one's.
+    """
 
     contents: dict[Path, Secret] = field(default_factory=dict)
     missing: list[Path] = field(default_factory=list)
+    disputed: dict[Path, list[str]] = field(default_factory=dict)
+
+    def add(self, copy: _Copy, files: HostFiles, inventory: Inventory) -> None:
+        """Only the hosts to which kbpg sends the file count, so that a proxy cannot supply one for the db hosts."""
+        names = [copy.proxy] if copy.proxy else [host.name for host in inventory.db]
+        copies = {name: text for name, text in files.all_copies(copy.remote).items() if name in names}
+        if not copies:
+            self.missing.append(copy.local)
+            return
+        text = files.majority(copy.remote, copies)
+        if text is None:
+            self.disputed[copy.local] = list(copies)
+            text = next(iter(copies.values()))
+        self.contents[copy.local] = Secret(
+            normalize_pem(text.encode(), copy.pem_suffix) if copy.pem_suffix else text
+        )
 
 
 @dataclass(frozen=True)
 class _Copy:
-    """A file on the controller, and its copy on the hosts. `pem_suffix` selects its part of a bundle."""
+    """A file on the controller, and its copy on the db hosts or `proxy`. `pem_suffix` selects part of a bundle."""
 
     local: Path
     remote: str
     pem_suffix: str | None = None
+    proxy: str | None = None
 
 
 def recover_named_files(inventory: Inventory, hosts: Mapping[str, Reader]) -> RecoveredFiles:
     copies, found = list(_named_files(inventory)), RecoveredFiles()
     files = HostFiles(hosts, {each.remote for each in copies})
     for each in copies:
-        if text := files.most_common(each.remote):
-            found.contents[each.local] = Secret(
-                normalize_pem(text.encode(), each.pem_suffix) if each.pem_suffix else text
-            )
-        else:
-            found.missing.append(each.local)
+        found.add(each, files, inventory)
     return found
 
 
@@ -71,7 +86,7 @@ def _named_files(inventory: Inventory) -> Iterator[_Copy]:
         yield _Copy(resolve(ldap.ca_file), f"{paths.patroni_dir}/{LDAP_CA}")
     if inventory.monitoring and inventory.monitoring.receivers:
         config = f"{paths.monitoring_service_dir(ALERTMANAGER)}/etc/alertmanager.yml"
-        yield _Copy(resolve(inventory.monitoring.receivers), config)
+        yield _Copy(resolve(inventory.monitoring.receivers), config, proxy=inventory.monitoring.server)
     etcd = inventory.external_etcd
     if etcd and etcd.ca:
         yield _Copy(resolve(etcd.ca), f"{paths.etcd_client_dir}/{CA_FILE}")
@@ -88,16 +103,14 @@ def _named_files(inventory: Inventory) -> Iterator[_Copy]:
         yield _Copy(resolve(shipping.key), bundle, ".key")
 
 
-def recover_certificates(inventory: Inventory, hosts: Mapping[str, Reader]) -> dict[Path, Secret]:
+def recover_certificates(inventory: Inventory, hosts: Mapping[str, Reader]) -> RecoveredFiles:
     """Return the CA's certificate, and each reachable host's certificate and key."""
     paths, directory = Layout(inventory.cluster.base_dir), certificate_directory(inventory)
     on_db, on_proxy = (f"{each}/{TLS_DIRECTORY}" for each in (paths.patroni_dir, paths.pgbouncer_dir))
     names = (CA_FILE, FORMER_CA_ON_HOST, CERTIFICATE, KEY)
     files = HostFiles(hosts, [f"{place}/{name}" for place in (on_db, on_proxy) for name in names])
-    found = {
-        CA_FILE: files.most_common(f"{on_db}/{CA_FILE}"),
-        FORMER_CA_FILE: files.most_common(f"{on_db}/{FORMER_CA_ON_HOST}"),
-    }
+    db = [name for name in hosts if inventory.is_db(name)]
+    found = {FORMER_CA_FILE: files.majority(f"{on_db}/{FORMER_CA_ON_HOST}", db)}
     for host in hosts:
         place = on_db if inventory.is_db(host) else on_proxy
         certificate, key = files.on(host, f"{place}/{CERTIFICATE}"), files.on(host, f"{place}/{KEY}")
@@ -108,7 +121,9 @@ def recover_certificates(inventory: Inventory, hosts: Mapping[str, Reader]) -> d
         )
         for name in (host, CLIENT) if needs_client else (host,):
             found |= {key_file_name(name): key, certificate_file_name(name): certificate}
-    return {directory / name: Secret(text) for name, text in found.items() if text}
+    recovered = RecoveredFiles({directory / name: Secret(text) for name, text in found.items() if text})
+    recovered.add(_Copy(directory / CA_FILE, f"{on_db}/{CA_FILE}"), files, inventory)
+    return recovered
 
 
 def recover_client_certificates(inventory: Inventory, hosts: Mapping[str, Reader]) -> ClientCertificates:

@@ -35,7 +35,7 @@ def reconstruct_peer(inventory: Inventory, own: SiteFiles, hosts: Mapping[str, R
     patroni, haproxy = f"{paths.patroni_dir}/patroni.yml", f"{paths.haproxy_dir}/haproxy.cfg"
     certificate = f"{paths.patroni_dir}/{TLS_DIRECTORY}/{CERTIFICATE}"
     files = HostFiles(hosts, (patroni, haproxy, certificate))
-    config = files.most_common(patroni) or ""
+    config = next((text for name, text in files.all_copies(patroni).items() if inventory.is_db(name)), "")
     site = _site_section(config)
     if not site:
         return None
@@ -71,7 +71,11 @@ def _site_section(config: str) -> dict[str, Any] | None:
         node = parse_yaml(config)[0].find(("kbpg", "site"))[1]
     except DocumentError:
         return None
-    return node.value if node and isinstance(node.value, dict) else None
+    site = node.value if node and isinstance(node.value, dict) else {}
+    has_hosts = all(
+        isinstance(site.get(key), str) and site[key].split() for key in ("peer_db", "peer_proxies")
+    )
+    return site if has_hosts and site.keys() >= {"postgresql_port", "patroni_port"} else None
 
 
 def _entrances_of_peer(inventory: Inventory, certificate: str) -> SubjectAltNames:
@@ -93,10 +97,10 @@ def _entrances_of_peer(inventory: Inventory, certificate: str) -> SubjectAltName
 
 def _guess_name(own: SiteFiles) -> str:
     """No host knows the other site's name, but its directory often has it."""
-    site = parse_yaml(own.text)[0].children["site"].children
-    directory = PurePosixPath(str(site["peer"].value)).parent.name
+    site = parse_yaml(own.text)[0].nearest(("site",))
+    directory = PurePosixPath(str(site.nearest(("peer",)).value)).parent.name
     name = directory if re.fullmatch(r"[a-z0-9]+(-[a-z0-9]+)*", directory) else FALLBACK_NAME
-    return f"{name}-2" if name == site["name"].value else name
+    return f"{name}-2" if name == site.nearest(("name",)).value else name
 
 
 def _name_for(address: str) -> str:

@@ -18,6 +18,7 @@ from kbpg.services.docker import signal_container_command
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, host_paths
 from kbpg.services.patroni import NodeFact
+from kbpg.services.state_file import is_plain_name
 from kbpg.sites.operations.cluster import TIMEOUT, SiteCluster
 from kbpg.sites.services.state import site_fact
 from kbpg.steps import PATRONI as PATRONI_STEP
@@ -70,7 +71,8 @@ def rejoin(own: SiteCluster, source: SiteCluster, *, may_clone: bool) -> str:
         _require_disk_space(own, source, primary)
         _update_passwords(runtime)
         progress.begin(SiteRejoinPhase.STOP, name=own.name)
-        stamp = own.read_state().rejoining or directory_timestamp()
+        recorded = own.read_state().rejoining
+        stamp = recorded if is_plain_name(recorded) else directory_timestamp()
         own.record(rejoining=stamp)
         tablespaces = read_tablespace_locations(source.runtime, primary)
         for name in runtime.context.db_names_within_limit:
