@@ -21,6 +21,7 @@ from kbpg.records.applied import APPLIED_STATE, read_copies
 from kbpg.services.haproxy import ConfiguredServersFact
 from kbpg.services.membership import UnlistedHost
 from kbpg.services.patroni import NO_PRIMARY
+from kbpg.services.state_file import is_plain_name
 from kbpg.session import Session
 
 STEP, RESOURCE = steps.PREPARE, "removed host"
@@ -37,6 +38,7 @@ def _name_unlisted_hosts(
         address: name
         for proxy in context.proxy_names
         for address, name in (facts.get_or_none(fact, proxy) or {}).items()
+        if is_plain_name(name)  # it may reach a Match exec command in ~/.ssh/config
     }
     listed, known = {host.address: host for host in context.hosts}, read_address_book(options.state_directory)
     found, taken = [], set(context.host_names)

@@ -16,6 +16,7 @@ from kbpg.inventory.hosts import Role
 from kbpg.services.consensus import consensus_store, member_status_fact
 from kbpg.services.node_roles import is_configured_as_voter, patroni_config_fact
 from kbpg.services.quorum import MemberFact
+from kbpg.services.state_file import is_plain_name
 
 # These match what templates/patroni/patroni.yml.j2 renders
 _OWN_ADDRESS = re.compile(r"^  connect_address: \W?([0-9.]+):", re.MULTILINE)
@@ -84,6 +85,7 @@ def find_unlisted_hosts(context: Context, facts: Facts) -> list[UnlistedHost]:
             address in demoted,
         )
         for address in sorted(left["db"] | left["proxy"])
+        if is_plain_name(address)
     ]
 
 

@@ -166,6 +166,13 @@ def test_a_killed_rejoin_resumes_and_keeps_one_copy(sites, phase):
     assert switch(sites.second, sites.first).changed
 
 
+def test_a_node_cannot_choose_where_a_rejoin_moves_the_data(sites):
+    promote_during_a_partition(sites)
+    sites.first.record(rejoining="1/../../etc")
+    rejoin.rejoin(sites.first, sites.second, may_clone=True)
+    assert rejoin._move_data_aside.call_args.args[2].isalnum()
+
+
 def test_the_sources_data_is_never_moved(sites):
     with pytest.raises(Refused, match="best remaining data"):
         rejoin.rejoin(sites.first, sites.second, may_clone=True)

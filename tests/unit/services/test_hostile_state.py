@@ -5,6 +5,7 @@ import json
 import lzma
 import tracemalloc
 from dataclasses import asdict, replace
+from unittest.mock import Mock
 
 import pytest
 from tests.fakes.fake_host import FakeFile, FakeHost
@@ -12,12 +13,15 @@ from tests.fakes.small_cluster import context, knowing
 from tests.unit.cli.test_outdated_files import read_file
 
 from kbpg.backup.services.restore_state import Cutover, DamagedRestoreState, cutovers_by_host
+from kbpg.cli.host_removal import _name_unlisted_hosts
 from kbpg.errors import Refused
 from kbpg.migration.services.state import Import, Side, Upgrade, find_import, find_upgrade
 from kbpg.operations.recover.key_files import recover_certificates
 from kbpg.records import applied
 from kbpg.records.snapshot import all_values, take_snapshot
+from kbpg.services import membership
 from kbpg.services.files import FileFact, FileState
+from kbpg.services.haproxy import ConfiguredServersFact
 from kbpg.services.raft import rebuild_start_time
 from kbpg.services.running_config import _parse_secrets_file
 from kbpg.services.site_changes import APPLY_TO_ALL_SITES, PENDING_STATE, SharedChange, pending_changes
@@ -57,6 +61,17 @@ def test_upgrade_import_and_raft_rebuild(name):
     with pytest.raises(Refused, match="is damaged"):
         find_import(context(), stored(IMPORT_STATE, asdict(Import(name, "app", False, 1, None))))
     assert rebuild_start_time(file_with({"id": name})) == ""
+
+
+@hostile_names
+def test_hosts_to_remove(name, tmp_path):
+    member = {membership._member_fact(context()).key: Mock(partners=[f"{name}:7000", "192.0.2.4:7000"])}
+    servers = {ConfiguredServersFact("/opt/keybuzz").key: {"192.0.2.4": name}}
+    facts = knowing({"db-1": member, "proxy-1": servers}, "cluster")
+    runtime = Mock(context=context(), refresh_facts=lambda queries: facts)
+    unlisted = membership.find_unlisted_hosts(context(), facts)
+    found = _name_unlisted_hosts(Mock(state_directory=tmp_path), runtime, unlisted)
+    assert [each.name for each in found] == ["former-192-0-2-4"]
 
 
 def test_base_images_come_from_the_inventory():
