@@ -84,9 +84,11 @@ def _add_missing_peer(pull: Pull, session: Session, records: Records, revision: 
     if inventory.peer is None or os.path.lexists(inventory.peer.path):
         return None
     if revision.peer:
-        pull.add_peer(revision.peer)
+        pull.add_peer(revision.peer, revision.files)
     elif rebuilt := reconstruct_peer(inventory, revision.files, session.hosts):
-        pull.add_peer(SiteFiles(text=take_snapshot(rebuilt.text, records.record.fingerprint).text))
+        pull.add_peer(
+            SiteFiles(text=take_snapshot(rebuilt.text, records.record.fingerprint).text), revision.files
+        )
     else:
         return None
     return inventory.peer.path

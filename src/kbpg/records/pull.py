@@ -64,10 +64,14 @@ class Pull:
             self._keep_local_value(key)
         self.inventory = self._validate(file)
 
-    def add_peer(self, files: SiteFiles) -> None:
+    def add_peer(self, files: SiteFiles, own: SiteFiles) -> None:
         """Add the other site's missing inventory. Raises `InventoryError`."""
         file = self.inventory.sites[-1].path
         self.texts[file] = self._for_peer(files.text, file)
+        if self.inventory.shared_path and files.shared_text == own.shared_text:
+            self.texts[file] = replace_scalars(
+                self.texts[file], {SHARED_KEY: _relative(self.inventory.shared_path, file)}
+            )
         shared = _shared_file(file, self.texts[file])
         if (
             shared
@@ -107,7 +111,10 @@ class Pull:
 
     def _is_in_use(self, loc: Loc, path: Path) -> bool:
         """Return whether the local files already name this path for the same purpose."""
-        implied = {_PEER_KEY: self._before.path, _CREDENTIALS_KEY: self._before.credentials_path}
+        implied: dict[Loc, Path] = {
+            _PEER_KEY: self._before.path,
+            _CREDENTIALS_KEY: self._before.credentials_path,
+        }
         if loc in implied and path == _real(implied[loc]):
             return True
         return any(
@@ -129,10 +136,17 @@ class Pull:
             name.startswith(".") for name in path.relative_to(directory).parts
         )
 
-    def _own_paths(self, file: Path) -> dict[str, str]:
-        """Return this site's paths by key, as they are written in `file`."""
+    def _own_paths(self, file: Path) -> dict[str, str | None]:
+        """Return this site's paths by key, as they are written in `file`.
+
+        A null stays too where only the controller uses the file, as after `kbpg recover`.
+        """
         root = self.inventory.sources.root
-        found = {}
+        found: dict[str, str | None] = {
+            labelled_key(root, loc): None
+            for loc, node in root.walk()
+            if node.value is None and {"build", "ssh"} & set(loc) and is_local_path(loc)
+        }
         for loc, value in local_paths(root).items():
             target = _resolve(self.inventory.path, value)
             found[labelled_key(root, loc)] = (
@@ -160,7 +174,8 @@ class Pull:
         values = {
             loc: own.get(labelled_key(root, loc), None if loc in PERSONAL_KEYS else recorded)
             for loc, recorded in local_paths(root).items()
-            if not os.path.lexists(_resolve(file, recorded))
+            if own.get(labelled_key(root, loc), recorded) is None
+            or not os.path.lexists(_resolve(file, recorded))
         }
         values[_PEER_KEY] = _relative(_real(self.inventory.path), file)
         values[_CREDENTIALS_KEY] = _relative(_real(self.inventory.credentials_path), file)

@@ -10,6 +10,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
+import pyrage
 import pytest
 import yaml
 from tests.fakes.fake_host import FakeDirectory, FakeFile, FakeHost
@@ -347,6 +348,33 @@ def test_a_pull_keeps_the_paths_of_a_recovered_directory(disaster):
     disaster.kbpg(f"{OWN} inventory pull --yes")
     assert load("b/inventory.yaml").failover == "tolerant"
     disaster.kbpg(f"{OWN} apply-all")
+
+
+def test_recover_and_pull_with_absolute_paths_and_encrypted_credentials(disaster, monkeypatch):
+    """The former directory still exists, so the recorded paths name files outside the new one."""
+    bundle = disaster.old / "secrets/pki/ca.crt"
+    for path in disaster.old.glob("*.d/inventory.yaml"):
+        text = path.read_text().replace("../common", f"{disaster.old}/common")
+        path.write_text(f"{text}failover: balanced\nbuild: {{ca_bundle: {bundle}}}\n")
+    original = disaster.old / "b.d/inventory.yaml"
+    disaster.kbpg(f"-i {original} apply-all")
+    disaster.recover(f"--key {disaster.old}/sftp")
+    identity = pyrage.x25519.Identity.generate()
+    monkeypatch.setenv("KBPG_AGE_IDENTITY", str(identity))
+    disaster.kbpg(f"{OWN} credentials encrypt {identity.to_public()}")
+    for path in list(Path("credentials").rglob("*.age")):
+        path.unlink()
+    disaster.recover(f"--key {disaster.old}/sftp")
+
+    original.write_text(original.read_text().replace("balanced", "tolerant"))
+    disaster.kbpg(f"-i {original} apply-all")
+    shutil.rmtree("a")
+    assert "+failover: tolerant" in disaster.kbpg(f"{OWN} inventory pull")
+    for site in load("b/inventory.yaml").sites:
+        assert (site.build.ca_bundle, site.shared_path) == (None, Path("shared.yaml").resolve())
+    disaster.kbpg(f"{OWN} inventory diff")
+    disaster.kbpg(f"{OWN} apply-all")
+    assert not any(PASSWORD.encode() in content for content in all_files().values())
 
 
 # --- Build arguments ---
