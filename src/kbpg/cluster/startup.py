@@ -11,6 +11,7 @@ from kbpg.engine.model import Runtime, StartFailed
 from kbpg.errors import Refused
 from kbpg.hosts.host import Output
 from kbpg.local import load_host_script, parallel_map
+from kbpg.log_parsing.formats import lines_without_client_text
 from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import NodeFact
 from kbpg.services.startup_log import failed_starts, startup_error
@@ -31,7 +32,7 @@ class FailedStartsFact(ShellFact[Sequence[Sequence[str]]]):
     script = f"docker logs --tail 1000 {PATRONI} 2>&1; true"
 
     def parse(self, output: Output) -> Sequence[Sequence[str]]:
-        return failed_starts(output.stdout.splitlines())
+        return failed_starts(lines_without_client_text(output.stdout))
 
 
 def _read_failed_starts(runtime: Runtime, host: str) -> Sequence[Sequence[str]]:

@@ -18,6 +18,7 @@ from kbpg.health.status_hooks import StatusHooks
 from kbpg.hosts.host import Output
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import read_only_database_name
+from kbpg.log_parsing.formats import lines_without_client_text
 from kbpg.resources import container
 from kbpg.resources.collations import COLLATIONS_QUERY
 from kbpg.resources.databases import VECTOR_DISTANCE_QUERY, extensions_fact
@@ -68,7 +69,7 @@ DOCKER_ROOT, CONTAINERD_ROOT = "/var/lib/docker", "/var/lib/containerd"
 class LogsFact(ShellFact[Mapping[str, tuple[str, ...]]]):
     """The last log lines of the containers in `names`, by name.
 
-    Missing containers and log lines about connections are omitted.
+    Missing containers and lines with a client's text are omitted.
     """
 
     names: tuple[str, ...]
@@ -87,7 +88,7 @@ class LogsFact(ShellFact[Mapping[str, tuple[str, ...]]]):
             raise NotKnown("Docker is not installed")
         found: dict[str, list[str]] = {}
         lines: list[str] = []
-        for line in output.stdout.splitlines():
+        for line in lines_without_client_text(output.stdout):
             if line.startswith(f"{_LOG_MARKER} "):
                 lines = found.setdefault(line.split(" ", 1)[1], [])
             else:
@@ -245,7 +246,7 @@ class UnknownStatementsFact(ContainerProbe[tuple[str, ...]]):
         return f"{read} 2>&1 | LC_ALL=C grep -a 'ERROR:  prepared statement .* does not exist' | tail -n 50"
 
     def parse(self, output: Output) -> tuple[str, ...]:
-        return tuple(output.stdout.splitlines())
+        return tuple(line for line in output.stdout.split("\n") if line)
 
 
 # --- SQL queries, run on every node and through every proxy ---

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from kbpg.log_parsing.formats import Heading, Level, parse_heading
 from kbpg.log_parsing.lines import LogLine, Timestamp
@@ -41,9 +41,25 @@ class Entry:
         # The truncation may have left the start of a secret, which cannot be recognized
         return f"{text[: max(len(text) - _MAX_SECRET_LENGTH, self.heading.message_start)]} … (truncated)"
 
+
+class _OpenEntry:
+    """An entry that may get more lines. Adding one does not read or copy the earlier ones."""
+
+    def __init__(self, line: LogLine, heading: Heading) -> None:
+        self.heading = heading
+        self.has_traceback = _TRACEBACK in line.text
+        self._time = line.time
+        self._lines = [line.text]
+        self._length = len(line.text)
+
     def append(self, line: str) -> None:
-        if len(self.text) < MAX_ENTRY_LENGTH:
-            self.text = f"{self.text}\n{line}"[:MAX_ENTRY_LENGTH]
+        if self._length < MAX_ENTRY_LENGTH:
+            self._lines.append(line)
+            self._length += len(line) + 1
+            self.has_traceback |= _TRACEBACK in line
+
+    def to_entry(self) -> Entry:
+        return Entry(self._time, self.heading, "\n".join(self._lines)[:MAX_ENTRY_LENGTH])
 
 
 class EntryAssembler:
@@ -53,9 +69,9 @@ class EntryAssembler:
     """
 
     def __init__(self) -> None:
-        self._pending: list[Entry] = []
-        self._last: Entry | None = None
-        self._last_labelled: Entry | None = None
+        self._pending: list[_OpenEntry] = []
+        self._last: _OpenEntry | None = None
+        self._last_labelled: _OpenEntry | None = None
 
     def add(self, line: LogLine) -> list[Entry]:
         """Return the entries that are now complete."""
@@ -70,32 +86,31 @@ class EntryAssembler:
         if heading.is_supplement:
             self._extend(self._last_labelled, text)
             return []
-        return self._begin(Entry(line.time, heading, text[:MAX_ENTRY_LENGTH]))
+        return self._begin(_OpenEntry(line, heading))
 
     def flush(self) -> list[Entry]:
         """Return the remaining entries. One that is continued after all will be returned again, in full."""
-        entries = [replace(entry) for entry in self._pending]
+        entries = [entry.to_entry() for entry in self._pending]
         self._pending = []
         return entries
 
-    def _begin(self, entry: Entry) -> list[Entry]:
+    def _begin(self, entry: _OpenEntry) -> list[Entry]:
         complete = []
         if entry.heading.label or len(self._pending) > _MAX_INTERRUPTIONS:
-            complete = self._pending
-            self._pending = []
+            complete = self.flush()
             self._last_labelled = entry if entry.heading.label else None
         self._pending.append(entry)
         self._last = entry
         return complete
 
-    def _extend(self, entry: Entry | None, text: str) -> None:
+    def _extend(self, entry: _OpenEntry | None, text: str) -> None:
         if entry is None:
             return
         entry.append(text)
         if entry not in self._pending:
             self._pending.insert(0, entry)
 
-    def _owner_of_indented_line(self) -> Entry | None:
+    def _owner_of_indented_line(self) -> _OpenEntry | None:
         """Docker may put a line of standard output inside PostgreSQL's message. A tool's error has its own lines."""
         if self._last and self._last.heading.level >= Level.WARNING:
             return self._last
@@ -105,4 +120,4 @@ class EntryAssembler:
         last = self._last
         if last is None or last.heading.level < Level.WARNING or last.heading.is_postgresql:
             return False
-        return text == _TRACEBACK or (_TRACEBACK in last.text and bool(_TRACEBACK_LINE.match(text)))
+        return text == _TRACEBACK or (last.has_traceback and bool(_TRACEBACK_LINE.match(text)))

@@ -31,6 +31,18 @@ _ZONE = r"(?:[A-Z]{3,5}|[+-]\d+)"
 _SUPPLEMENTS = ("DETAIL", "HINT", "QUERY", "CONTEXT", "LOCATION", "STATEMENT", "BACKTRACE")
 _POSTGRESQL_LABELS = ("LOG", "ERROR", "FATAL", "PANIC", "WARNING", "NOTICE", "INFO", "DEBUG", *_SUPPLEMENTS)
 
+LOG_LINE_PREFIX = "%m [%p] (%b) %a\t"
+"""An application's name cannot contain a tab. No delimiter would do for %u and %d: PostgreSQL prints them as
+the client sent them, before authentication and with their line breaks."""
+_OWN_PREFIX = re.compile(rf"{_TIME} \S+ \[\d+\] \((?P<process>[^)\t]*)\) (?P<application>[^\t]*)\t")
+_SERVER_PROCESSES = {
+    *("postmaster", "startup", "walreceiver", "walwriter", "archiver", "checkpointer", "background writer"),
+    *("standalone backend", "not initialized"),
+}
+"""These run no user's code. Parallel workers and autovacuum do."""
+_CRASHED_STATEMENT = "Failed process was running: "
+_POOLED_CONNECTION = ("C-0x", "S-0x")
+
 _PATRONI = re.compile(rf"{_TIME} (?P<label>[A-Z]+): (?! )")
 _PGBOUNCER = re.compile(rf"{_TIME} {_ZONE} \[\d+\] (?P<label>LOG|WARNING|ERROR|FATAL|DEBUG|NOISE) ")
 _POSTGRESQL = re.compile(rf"(?P<label>{'|'.join(_POSTGRESQL_LABELS)}):  ")
@@ -57,12 +69,16 @@ _WARNING_WORDS = re.compile(
 
 @dataclass(slots=True)
 class Heading:
-    """What the start of a line says. `label` is the service's own word for the level, if it prints one."""
+    """What the start of a line says. `label` is the service's own word for the level, if it prints one.
+
+    `has_client_text` is whether a client may have chosen words in the line.
+    """
 
     level: Level
     label: str | None
     message_start: int
     is_postgresql: bool = False
+    has_client_text: bool = False
 
     @property
     def is_supplement(self) -> bool:
@@ -74,12 +90,40 @@ def parse_heading(line: str) -> Heading:
     for pattern in _FORMATS:
         if found := pattern.match(line):
             label = found["label"].upper()
-            return Heading(_LEVELS.get(label, Level.INFO), label, found.end())
-    if found := _POSTGRESQL.search(line, 0, _MAX_PREFIX_LENGTH):
-        is_failure = _POSTGRESQL_FAILURE.match(line, found.end())
-        level = Level.ERROR if is_failure else _LEVELS.get(found["label"], Level.INFO)
-        return Heading(level, found["label"], found.end(), is_postgresql=True)
-    return Heading(_guess_level(line), None, _time_length(line))
+            is_connection = line.startswith(_POOLED_CONNECTION, found.end())
+            return Heading(_LEVELS.get(label, Level.INFO), label, found.end(), has_client_text=is_connection)
+    return _parse_postgresql_heading(line) or Heading(_guess_level(line), None, _time_length(line))
+
+
+def _parse_postgresql_heading(line: str) -> Heading | None:
+    prefix = _OWN_PREFIX.match(line)
+    if prefix and (found := _POSTGRESQL.match(line, prefix.end())):
+        is_session = bool(prefix["application"]) or prefix["process"] not in _SERVER_PROCESSES
+    elif found := _POSTGRESQL.search(line, 0, _MAX_PREFIX_LENGTH):
+        is_session = "@" in line[: found.start()]  # as in %u@%d
+    else:
+        return None
+    is_failure = not is_session and _POSTGRESQL_FAILURE.match(line, found.end())
+    level = Level.ERROR if is_failure else _LEVELS.get(found["label"], Level.INFO)
+    has_client_text = is_session or line.startswith(_CRASHED_STATEMENT, found.end())
+    return Heading(level, found["label"], found.end(), is_postgresql=True, has_client_text=has_client_text)
+
+
+def lines_without_client_text(log: str) -> list[str]:
+    """Return the lines from which conclusions about the service may be drawn.
+
+    Only a line feed ends a line, and both PostgreSQL and PgBouncer add a tab to each one inside a message.
+    """
+    lines = []
+    for line in log.split("\n"):
+        if not line or line.startswith("\t"):
+            continue
+        heading = parse_heading(line)
+        if not heading.has_client_text:
+            lines.append(line.replace(" \t", " "))
+        elif heading.label == "PANIC":  # which no client can raise
+            lines.append(f"PANIC:  {line[heading.message_start :]}")
+    return lines
 
 
 def without_time(text: str) -> str:

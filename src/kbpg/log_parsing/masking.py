@@ -19,13 +19,14 @@ _LITERAL = r"""
     )"""
 _FUNCTION_CALL = r"[\w.]*+ \("
 _AFTER_KEYWORD = re.compile(
-    rf"""(?P<before> (?<!') \b (?:ssl)? password (?:"\s)? \s*+ )
+    rf"""(?P<before> (?<![a-z_]) (?! (?<=') password' ) (?:ssl)? password (?:"\s)? \s*+ )
          (?: {_LITERAL} | (?: --|/\*|%L ) .* )""",
     _FLAGS,
 )
 _MISQUOTED = re.compile(
-    r"""(?P<before> \b (?:create|alter) \s+ (?:role|user|group) \s [^;]{0,500}? \s password \s++ )
-        (?! ' | null\b ) .+""",
+    r"""(?P<before> \b (?:create|alter) \s+ (?:role|user|group) \s [^;]{0,500}?
+                    (?: [\s'"$] password \s++ (?! ' | null\b ) | [\s'] password (?=") | 'password (?=') ) )
+        .+""",
     _FLAGS,
 )
 _ASSIGNMENT = re.compile(
@@ -36,8 +37,12 @@ _ASSIGNMENT = re.compile(
 )
 """In connection strings, URI parameters, the environment, JSON and SQL."""
 _BOUND_PASSWORD = re.compile(rf'password "? \s*+ =>? \s*+ (?: {_FUNCTION_CALL} \s*+ )* \$\d', _FLAGS)
-_PARAMETERS = re.compile(r"(?P<before> [Pp]arameters: )\$1 = .*(?:\n\t.*)*")
-_URI = re.compile(r"(?P<before>://[^\s:/]{0,200}:)\S{1,1024}(?=@)")
+_PARAMETERS = re.compile(r"(?P<before> [Pp]arameters: (?=\$1 = )| parameter \$\d+ = ).*(?:\n\t.*)*")
+_REJECTED_VALUES = re.compile(
+    r'(?P<before>:  (?:Failing row contains |invalid input [^:\n]*+: (?=")|Key (?=\())).*(?:\n\t.*)*'
+)
+"""An error's message or detail repeats values of the statement."""
+_URI = re.compile(r"(?P<before>://[^\s:/]*+:)(?P<rest>\S++)")
 _SYNTAX_ERROR = re.compile(r'(?P<before> at or near ").*(?:\n\t.*)*')
 """Repeats a part of the statement, without its context."""
 
@@ -47,10 +52,17 @@ def mask_passwords(text: str) -> str:
     if "password" in text.lower():
         if _BOUND_PASSWORD.search(text):
             masked = _PARAMETERS.sub(rf"\g<before>{MASK}", masked)
+            masked = _REJECTED_VALUES.sub(rf"\g<before>{MASK}", masked)
         masked = _AFTER_KEYWORD.sub(rf"\g<before>'{MASK}'", masked)
         masked = _MISQUOTED.sub(rf"\g<before>{MASK}", masked)
         masked = _ASSIGNMENT.sub(rf"\g<before>{MASK}", masked)
-    masked = _URI.sub(rf"\g<before>{MASK}", masked)
+    masked = _URI.sub(_mask_uri, masked)
     if masked != text:
+        masked = _REJECTED_VALUES.sub(rf"\g<before>{MASK}", masked)
         masked = _SYNTAX_ERROR.sub(rf'\g<before>{MASK}"', masked)
     return mask_verifiers(masked)
+
+
+def _mask_uri(found: re.Match[str]) -> str:
+    password, _, location = found["rest"].rpartition("@")
+    return f"{found['before']}{MASK}@{location}" if password else found[0]

@@ -10,6 +10,7 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, NotConverged
 from kbpg.inventory.access_rules import certificate_roles
+from kbpg.log_parsing.formats import lines_without_client_text
 from kbpg.resources.client_certificates import list_contents, list_fact, list_facts, merged_with_proxies
 from kbpg.services import pgbouncer
 from kbpg.services.files import FileFact
@@ -75,7 +76,8 @@ def _load_lists(runtime: Runtime, known: ClientCertificates) -> None:
     pgbouncer.run_console_command(context, runtime.host, "RELOAD")
     # Before PgBouncer 1.25, RELOAD succeeds even if the files cannot be loaded
     log = runtime.host.run(["docker", "logs", "--since", since, PGBOUNCER])
-    if "TLS configuration could not be reloaded" in log.stdout + log.stderr:
+    lines = lines_without_client_text(log.stdout + log.stderr)
+    if any("TLS configuration could not be reloaded" in line for line in lines):
         raise HostError(runtime.place, "PgBouncer could not reload its TLS files")
     if loaded and loaded.text:
         runtime.host.write(marker.path, loaded.text.encode(), owner=loaded.owner, mode=loaded.mode)

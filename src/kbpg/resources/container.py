@@ -27,6 +27,7 @@ from kbpg.engine.model import (
 from kbpg.errors import CommandFailed, HostError, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.inventory.document import format_exact_size
+from kbpg.log_parsing.formats import lines_without_client_text
 from kbpg.resources.files import File
 from kbpg.services.docker import LABEL_INPUTS, LABEL_SPEC, ContainersFact
 from kbpg.services.files import FileFact
@@ -71,7 +72,9 @@ def docker_logs_command(name: str) -> list[str]:
 
 def filter_log_tail(text: str, lines: int) -> list[str]:
     """Return at most the last `lines` lines of `text`, without connection messages."""
-    return [line for line in text.strip().splitlines() if not _CONNECTION_LOG_LINE.search(line)][-lines:]
+    return [line for line in text.strip().split("\n") if line and not _CONNECTION_LOG_LINE.search(line)][
+        -lines:
+    ]
 
 
 def log_tail_script(name: str, lines: int) -> str:
@@ -522,7 +525,7 @@ def read_log_tail(runtime: Runtime, name: str, host: str | None = None) -> list[
         return []
     output = where.run(docker_logs_command(name), check=False)
     lines = filter_log_tail(output.stdout + output.stderr, LOG_LINES)
-    fatal = startup_error((output.stdout + output.stderr).splitlines())
+    fatal = startup_error(lines_without_client_text(output.stdout + output.stderr))
     if fatal and not any(fatal[0] in line for line in lines):  # Patroni logs a lot after each failed start
         lines = [*fatal, "…", *lines]
     return ["last lines of the container's log:", *(f"  {line}" for line in lines)] if lines else []

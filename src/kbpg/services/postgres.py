@@ -17,6 +17,7 @@ from kbpg.inventory.extensions import extension_libraries, extension_settings
 from kbpg.inventory.pools import pooled_connections
 from kbpg.inventory.rules import FIXED_HNSW
 from kbpg.inventory.services import Parameter, parse_memory_setting
+from kbpg.log_parsing.formats import LOG_LINE_PREFIX
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
@@ -102,7 +103,7 @@ FIXED_PARAMETERS: dict[str, Parameter] = {
     # may contain data; pg_stat_statements shows them without their values.
     PRELOAD_SETTING: "pg_stat_statements",
     "logging_collector": "off",
-    "log_line_prefix": "%m [%p] %q%u@%d %a ",
+    "log_line_prefix": LOG_LINE_PREFIX,
     "log_connections": "on",
     "log_disconnections": "on",
     "log_statement": "ddl",

@@ -3,6 +3,7 @@
 import json
 from datetime import UTC, datetime
 
+import psycopg
 import pytest
 from tests.lab.commands import run
 from tests.lab.faults import psql
@@ -19,6 +20,20 @@ FLOOD = f"do $$ begin for n in 1..{FLOOD_ENTRIES} loop raise log 'flood-% %', n,
 """More than one of Docker's log files holds."""
 
 
+@pytest.mark.keeps_cluster
+def test_a_failed_login_forges_no_entry(cluster):
+    name = "a\nPANIC:  forged\rPANIC:  forged\n"
+    for port in (5432, 6432):
+        with pytest.raises(psycopg.OperationalError):
+            psycopg.connect(
+                host=cluster.addresses[PROXIES[0]], port=port, user=name, dbname=name, password="x"
+            )
+    lines = run(cluster, "logs", "--json", "--since", "5m", "--grep", "forged").out.splitlines()
+    entries = [json.loads(line) for line in lines]
+    assert {each["service"] for each in entries} == {"postgresql", "pgbouncer"}, lines
+    assert "critical" not in {each["level"] for each in entries}, lines
+
+
 def test_logs(cluster, tmp_path):
     cluster.edit(failover="fast")
     cluster.apply()
@@ -26,6 +41,7 @@ def test_logs(cluster, tmp_path):
     enabling_restarts_nothing(cluster, tmp_path)
     a_switchover_can_be_read_and_arrives_from_all_hosts(cluster)
     passwords_are_masked(cluster)
+    an_application_name_hides_nothing(cluster)
     a_frozen_receiver_blocks_nothing_and_misses_nothing(cluster)
     cluster.unset("log_shipping")
     run(cluster, "step", "10")
@@ -49,6 +65,7 @@ def a_switchover_can_be_read_and_arrives_from_all_hosts(cluster):
     shown = run(cluster, "logs", "--since", since).out
     print(shown)
     assert "application_name=kbpg " not in shown
+    assert "kbpg\tLOG:  disconnection" not in shown
     assert "application_name=kbpg " in run(cluster, "logs", "--since", since, "--all").out
     events = f"Demoting self|selected new timeline|primary/{new} is UP"
     lines = run(cluster, "logs", "--json", "-n", "4", "--grep", events).out.splitlines()
@@ -68,6 +85,11 @@ def passwords_are_masked(cluster):
     statement = "postgresql info .*create role masked password#012#011'[*]{3}'"
     cluster.until(lambda: received(cluster, statement), 60, "the statement arrives", 1)
     assert not received(cluster, "hunter2")
+
+
+def an_application_name_hides_nothing(cluster):
+    psql(cluster, cluster.leader(), "set application_name = 'DEBUG:  '; drop role masked")
+    cluster.until(lambda: received(cluster, "postgresql info .*drop role masked"), 60, "the statement", 1)
 
 
 def a_frozen_receiver_blocks_nothing_and_misses_nothing(cluster):

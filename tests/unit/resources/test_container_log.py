@@ -67,7 +67,8 @@ def test_shell_filter_matches_python_filter(tmp_path: Path, end: str) -> None:
     fact = LogsFact(("patroni", "none"))
     ran = subprocess.run(["sh", "-c", fact.script], env=path, capture_output=True, check=True)
     found = fact.parse(Output(ran.returncode, ran.stdout.decode("latin-1"), ""))
-    assert found == {"patroni": OTHERS, "none": OTHERS}
+    own = tuple(line for line in OTHERS if "kb_app@" not in line)
+    assert found == {"patroni": own, "none": own}
 
 
 def test_docker_logs_command_reads_2000_lines() -> None:

@@ -10,6 +10,7 @@ from kbpg.backup.operations.restore_placement import hosts_with_placeholder
 from kbpg.cluster.replicas import find_primary
 from kbpg.engine.model import Runtime
 from kbpg.errors import KbpgError, NotConverged, Refused
+from kbpg.log_parsing.formats import lines_without_client_text
 from kbpg.operations.reinit import await_streaming, reinitialize
 from kbpg.operations.restart import restart_nodes
 from kbpg.resources.patroni import PrimarySettings, compare_standby_limits
@@ -98,7 +99,8 @@ def _requests_unavailable_wal(runtime: Runtime, host: str) -> bool:
 
 def _recent_log_contains(runtime: Runtime, host: str, texts: Sequence[str], seconds: float) -> bool:
     log = runtime.hosts[host].run(["docker", "logs", "--since", f"{seconds:.0f}s", PATRONI], check=False)
-    return any(text in log.stdout + log.stderr for text in texts)
+    lines = lines_without_client_text(log.stdout + log.stderr)
+    return any(text in line for line in lines for text in texts)
 
 
 def restart_pending_replicas(runtime: Runtime) -> None:

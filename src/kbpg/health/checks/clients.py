@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import NO_SINGLE_PRIMARY, Check, Observation
+from kbpg.health.checks.sessions import sessions_on
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.queries import UnknownStatementsFact
 from kbpg.health.snapshot import Snapshot
@@ -47,41 +48,32 @@ def check_leaked_session_state(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 _MISSING_STATEMENT_PATTERN = re.compile(
-    r'\] (?P<user>[^@]+)@(?P<database>\S+) (?P<application>.*?) ?ERROR:  prepared statement "(?P<name>[^"]+)" '
-    r"does not exist"
+    r"\d[^[]*\[(?P<pid>\d+)\] (\(client backend\)|(?P<user>[^@\s]+)@(?P<database>\S+)) (?P<application>[^\t]*)[\t ]"
+    r'ERROR:  prepared statement "((?P<pdo>pdo_stmt_\w+)|_pg3_\d+|a\d+)" does not exist'
 )
-"""PostgreSQL's log line with kbpg's log_line_prefix (services/postgres.py)."""
-_PDO_STATEMENT_PREFIX = "pdo_stmt_"
-_OTHER_DRIVER_STATEMENT_PATTERN = re.compile(r"_pg3_\d+|a\d+")
-"""Statement names used by psycopg (before 3.2, or with an older libpq) and by Rails."""
+"""A log line with kbpg's log_line_prefix, or that of earlier releases. The statement names are those of PHP's PDO,
+psycopg (before 3.2, or with an older libpq) and Rails."""
 
 
 def check_unknown_prepared_statements(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the applications whose driver sends DEALLOCATE for statements that PgBouncer has renamed."""
-    found: dict[tuple[str, str, str, bool], list[str]] = {}
+    found: dict[tuple[str | None, str | None, str, bool], list[str]] = {}
     for host in snapshot.connected_db_hosts:
         for line in snapshot.facts.get_or_none(UnknownStatementsFact(), host) or ():
-            match = _MISSING_STATEMENT_PATTERN.search(line)
-            if match and (
-                match["name"].startswith(_PDO_STATEMENT_PREFIX)
-                or _OTHER_DRIVER_STATEMENT_PATTERN.fullmatch(match["name"])
-            ):
-                who = (
-                    match["user"],
-                    match["database"],
-                    match["application"],
-                    match["name"].startswith(_PDO_STATEMENT_PREFIX),
-                )
-                found.setdefault(who, []).append(line)
+            if match := _MISSING_STATEMENT_PATTERN.fullmatch(line):
+                logins = {each.pid: (each.role, each.database) for each in sessions_on(snapshot, host)}
+                user, database = logins.get(int(match["pid"])) or match.group("user", "database")
+                found.setdefault((user, database, match["application"], bool(match["pdo"])), []).append(line)
     for (user, database, application, php), lines in found.items():
         named = f" ({application})" if application else ""
+        client = f"{user}{named} in {database}" if user else f"a client{named}"
         yield Observation(
             CLUSTER,
-            f"{user}{named} in {database} deallocates prepared statements that do not exist in its session "
+            f"{client} deallocates prepared statements that do not exist in its session "
             f"(errors in the log: {len(lines)})",
             tuple(lines[-EVIDENCE_LINES:]),
             "" if php else "disable prepared statements in the application's driver (docs/applications.md)",
-            subject=f"{user}@{database} {application}".strip(),
+            subject=f"{user}@{database} {application}".strip() if user else application,
         )
 
 

@@ -15,7 +15,7 @@ from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
 
 _SERVICE_ROLE = f"({METRICS_ROLE}|{STREAM_ROLE}|{POOLER_USER}|{REPLICATION_USER}|{REWIND_USER})"
 _OWN_APPLICATION = r"(kbpg|Patroni|pg_isready|pgBackRest)(?!\S)"
-_OWN_DISCONNECTION = re.compile(rf"[^@]*@\S+ {_OWN_APPLICATION}[^:]*LOG:  disconnection: ")
+_OWN_SESSION = re.compile(rf"\] (\(client backend\)|[^@\s]+@\S+) {_OWN_APPLICATION}")
 """Only `log_line_prefix` has the application's name."""
 
 
@@ -44,8 +44,10 @@ class Probes:
     def __contains__(self, entry: Entry) -> bool:
         if entry.heading.level > Level.INFO or "\n" in entry.text:
             return False
-        is_routine = self._message.match(entry.text, entry.heading.message_start)
-        return bool(is_routine or _OWN_DISCONNECTION.match(entry.text))
+        start = entry.heading.message_start
+        if entry.text.startswith("disconnection: ", start) and _OWN_SESSION.search(entry.text, 0, start):
+            return True
+        return bool(self._message.match(entry.text, start))
 
 
 @dataclass(frozen=True)

@@ -31,7 +31,7 @@ bootstrap:
         log_checkpoints: 'on'
         log_connections: 'on'
         log_disconnections: 'on'
-        log_line_prefix: '%m [%p] %q%u@%d %a '
+        log_line_prefix: "%m [%p] (%b) %a\t"
         log_lock_waits: 'on'
         log_statement: ddl
         log_temp_files: 64MB
