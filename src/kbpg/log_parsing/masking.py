@@ -23,8 +23,9 @@ _AFTER_KEYWORD = re.compile(
          (?: {_LITERAL} | (?: --|/\*|%L ) .* )""",
     _FLAGS,
 )
+_ROLE_COMMAND = r"\b (?:create|alter) \s++ (?:role|user|group) \s"
 _MISQUOTED = re.compile(
-    r"""(?P<before> \b (?:create|alter) \s+ (?:role|user|group) \s [^;]{0,500}?
+    rf"""(?P<before> {_ROLE_COMMAND} (?: (?!{_ROLE_COMMAND}) [^;] ){{0,500}}?
                     (?: [\s'"$] password \s++ (?! ' | null\b ) | [\s'] password (?=") | 'password (?=') ) )
         .+""",
     _FLAGS,
