@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
+from tests.contract.partial_restore import bring  # noqa: F401 (a fixture)
 from tests.contract.postgresql import app, servers  # noqa: F401 (fixtures)
 from tests.fakes.clock import clock  # noqa: F401 (a fixture)
 from tests.fakes.ports import reserved_port

@@ -5,41 +5,19 @@ The backup agent does everything that it does on a db host, except for the physi
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
+from tests.contract.partial_restore import TARGET
 from tests.contract.postgresql import Servers
-from tests.fakes.agent_host import SETTINGS
 
-from kbpg.backup.agent import cluster, host, instance, partial
-from kbpg.backup.agent.messages import Loaded, Selection
-
-TARGET = "restored_20261224t083000"
-
-
-@pytest.fixture
-def bring(app: Servers, monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[str, Any]]:
-    """Return a function that restores a part of the copy into the live server."""
-    monkeypatch.setenv("PATH", str(app.programs), prepend=":")
-    monkeypatch.setattr(instance, "SOCKET", app.copy)
-    monkeypatch.setattr(host, "settings", lambda: SETTINGS)
-    monkeypatch.setattr(cluster, "libpq_environment", lambda: dict(os.environ))
-
-    def restore(part: str) -> dict[str, Any]:
-        copy, selection = instance.Instance(app.copy), Selection("app", part, TARGET)
-        partial.check_selection_can_be_loaded(copy, selection, str(app.living))
-        partial.rename_selection_in_copy(copy, selection)
-        return partial.load_selection_into_primary(copy, selection, str(app.living))
-
-    return restore
+from kbpg.backup.agent.messages import Loaded
 
 
 @pytest.mark.parametrize("typo", ["public.nubmers", "pubilc"])
 def test_a_mistyped_name_leaves_the_copy_usable(
-    app: Servers, bring: Callable[..., dict[str, Any]], typo: str
+    app: Servers, bring: Callable[..., Loaded], typo: str
 ) -> None:
     app.ask(app.copy, "create table numbers as select generate_series(1, 9) as n")
     with pytest.raises(Exception, match="does not exist"):
@@ -53,7 +31,7 @@ def test_a_mistyped_name_leaves_the_copy_usable(
 )
 def test_interrupted_dump_leaves_no_schema_or_database(
     app: Servers,
-    bring: Callable[..., dict[str, Any]],
+    bring: Callable[..., Loaded],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     part: str,
@@ -87,28 +65,28 @@ insert into towns values ('Nice', 340000);
 @pytest.mark.parametrize("table", ["events_1", "events_2", "towns"])
 @pytest.mark.parametrize("dropped", [False, True])
 def test_child_table_is_restored_without_affecting_its_live_parent(
-    app: Servers, bring: Callable[..., dict[str, Any]], table: str, dropped: bool
+    app: Servers, bring: Callable[..., Loaded], table: str, dropped: bool
 ) -> None:
     app.both(PARTITIONED)
     if dropped:
         app.ask(app.living, f"drop table {table} cascade")
     before = app.living_data(), app.rows("events"), app.rows("places")
-    assert bring(f"public.{table}") == Loaded(TARGET, tables=1, rows=1)
+    loaded = bring(f"public.{table}")
+    assert (loaded.tables, loaded.rows) == (1, 1)
+    assert loaded.missing[-1].startswith(f"the link of {table} to its parent public.")
     assert (app.living_data(), app.rows("events"), app.rows("places")) == before
     assert app.rows(f"{TARGET}.{table}") == 1
 
 
 def test_partitioned_table_is_restored_with_all_partitions(
-    app: Servers, bring: Callable[..., dict[str, Any]]
+    app: Servers, bring: Callable[..., Loaded]
 ) -> None:
     app.both(PARTITIONED)
     assert bring("public.events") == Loaded(TARGET, tables=2, rows=2)
     assert app.rows(f"{TARGET}.events") == 2
 
 
-def test_schema_is_restored_without_its_extensions(
-    app: Servers, bring: Callable[..., dict[str, Any]]
-) -> None:
+def test_schema_is_restored_without_its_extensions(app: Servers, bring: Callable[..., Loaded]) -> None:
     """kbpg installs pgvector into `public`; xml2 is not relocatable."""
     app.both("""
 create extension hstore; create extension xml2;
@@ -123,7 +101,7 @@ insert into items values ('colour => red', '<a>b</a>');
 
 
 def test_table_restore_is_refused_if_a_publication_covers_all_tables(
-    app: Servers, bring: Callable[..., dict[str, Any]]
+    app: Servers, bring: Callable[..., Loaded]
 ) -> None:
     app.both("create table orders (n int); create publication everything for all tables")
     app.ask(app.living, "select pg_create_logical_replication_slot('subscriber', 'pgoutput')")
@@ -148,7 +126,7 @@ from pg_database where datname = '%s'
     "how", ["encoding 'LATIN1' locale 'C'", "locale_provider icu icu_locale 'fr-FR' locale 'C'"]
 )
 def test_database_is_restored_with_its_properties_and_privileges(
-    app: Servers, bring: Callable[..., dict[str, Any]], how: str
+    app: Servers, bring: Callable[..., Loaded], how: str
 ) -> None:
     if "icu" in how and not app.ask(app.copy, "select 1 from pg_collation where collname = 'und-x-icu'"):
         pytest.skip("this PostgreSQL has no ICU")
@@ -180,7 +158,7 @@ grant select on "données" to reader;
     assert app.ask(app.living, seen, TARGET) == "été"
 
 
-def test_database_restore_reports_missing_roles(app: Servers, bring: Callable[..., dict[str, Any]]) -> None:
+def test_database_restore_reports_missing_roles(app: Servers, bring: Callable[..., Loaded]) -> None:
     """They are reported at the start, not hours later when the privileges are granted."""
     app.ask(app.copy, "create role gone; create table orders (n int); grant select on orders to gone")
     with pytest.raises(Exception, match='role "gone" does not exist'):
@@ -213,11 +191,13 @@ create event trigger refuse on sql_drop execute function refused();
 
 @pytest.mark.parametrize("part", ["shop.orders", "shop"])
 def test_restored_objects_do_not_modify_live_data(
-    app: Servers, bring: Callable[..., dict[str, Any]], part: str
+    app: Servers, bring: Callable[..., Loaded], part: str
 ) -> None:
     app.both(REACHING)
     before = app.living_data()
-    assert bring(part) == Loaded(TARGET, tables=1, rows=2)
+    loaded = bring(part)
+    assert (loaded.tables, loaded.rows) == (1, 2)
+    assert {each.split()[0] for each in loaded.missing} == {"constraint", "trigger", "rule"}
     assert app.living_data() == before
     app.ask(app.living, f"insert into {TARGET}.orders (customer, number) values (7, 8)")  # noqa: S608
     assert app.living_data() == before

@@ -2,6 +2,7 @@
 
 import pytest
 from psycopg.conninfo import make_conninfo
+from tests.fakes import owner_code
 from tests.lab.backups import unique, until
 
 pytestmark = pytest.mark.layout("backup")
@@ -35,6 +36,25 @@ def test_an_interrupted_restore_to_just_before_a_transaction_reuses_its_copy(clu
 
     assert (restored["values"], restored["reused"]) == ([1], True)
     assert cluster.data_directories() == {"pgdata"}
+
+
+@pytest.mark.keeps_cluster
+def test_an_applications_table_comes_back_with_its_types_and_large_objects(cluster):
+    with cluster.connect(cluster.proxy, 5432) as application:
+        application.execute(owner_code.SCHEMA.replace("return value;", "assert not superuser; return value;"))
+        application.execute("alter table owner_code.items add body oid default lo_from_bytea(0, 'text')")
+        target = cluster.now()
+        application.execute("select lo_unlink(body) from owner_code.items; drop schema owner_code cascade")
+
+    restored = cluster.json("restore", "--to", target, "--table", "owner_code.items")
+
+    assert (restored["rows"], restored["large_objects"]) == (3, 3)
+    assert "type owner_code.mood" in restored["dependencies"]
+    assert "view owner_code.listed" in restored["missing"]
+    with cluster.connect(cluster.proxy, 5432) as application:
+        query = f"select lo_get(body), lo_unlink(body) from {restored['schema']}.items"  # noqa: S608
+        assert application.execute(query).fetchall() == [(b"text", 1)] * 3
+        application.execute(f"drop schema {restored['schema']} cascade")
 
 
 def test_the_copy_runs_no_subscription(cluster):

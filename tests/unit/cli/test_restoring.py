@@ -5,14 +5,17 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from tests.fakes.small_cluster import CREDENTIALS, context
 
 from kbpg.__main__ import run_command_line
+from kbpg.backup.agent.messages import Loaded
 from kbpg.backup.agent.planner import Target
 from kbpg.backup.cli.recovery_target import parse_target, parse_time
-from kbpg.backup.cli.restore import _confirm_fewer_replicas, _validate_clone_inventory
+from kbpg.backup.cli.restore import _confirm_fewer_replicas, _load_partial_restore, _validate_clone_inventory
+from kbpg.backup.operations import delayed_replica, restore_copy
 from kbpg.backup.operations.restore_placement import CopyPlacement
 from kbpg.capabilities import CAPABILITIES
 from kbpg.cli.console import Console
@@ -148,3 +151,19 @@ def test_a_clone_needs_its_own_passwords() -> None:
     check_clone(DIRECTORY, HOST, Secret("another-password"))
     with pytest.raises(UsageError, match="same passwords"):
         check_clone(DIRECTORY, HOST, CREDENTIALS.superuser_password)
+
+
+def test_a_table_restore_prints_what_came_with_it_and_what_did_not(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    loaded = Loaded("restored", 1, 5, 5, dependencies=["type public.state"], missing=['view public."a\x1b"'])
+    monkeypatch.setattr(restore_copy, "load_partial_restore", lambda *_: loaded)
+    monkeypatch.setattr(restore_copy, "discard_copy", Mock())
+    monkeypatch.setattr(delayed_replica, "resume_replay", Mock())
+    request = restore_copy.CopyRequest("latest", Target(), "shop", "public.orders")
+    with Console(mask=str) as console:
+        _load_partial_restore(Options(capabilities=CAPABILITIES), console, Mock(), Mock(), request)
+    printed = capsys.readouterr().out
+    assert "5 rows, 5 large objects" in printed
+    assert "dropped or changed: type public.state" in printed
+    assert r'not restored: view public."a\x1b"' in printed

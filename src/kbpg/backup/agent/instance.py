@@ -7,10 +7,10 @@ import math
 import os
 import re
 import subprocess
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent import cluster, host
@@ -21,8 +21,19 @@ from kbpg.own_sessions import (
 )
 from kbpg.wait import Poll
 
+if TYPE_CHECKING:
+    import psycopg
+
+Session: TypeAlias = "psycopg.Connection[Any]"
+
 SOCKET = Path("/run/postgresql")
-_PSQL_SETTINGS = {"session_replication_role": "replica", "temp_file_limit": "-1", "kbpg.allow_ddl": "on"}
+_PSQL_SETTINGS = {
+    "search_path": "pg_catalog,pg_temp",
+    "jit": "off",
+    "session_replication_role": "replica",
+    "temp_file_limit": "-1",
+    "kbpg.allow_ddl": "on",
+}
 """Event triggers do not fire: they might write elsewhere, or refuse."""
 _OPTIONS = {
     "listen_addresses": "",
@@ -100,6 +111,24 @@ def psql(conninfo: str, statements: str, env: Mapping[str, str]) -> str:
     return done.stdout.strip()
 
 
+@contextmanager
+def open_session(conninfo: str, env: Mapping[str, str]) -> Iterator[Session]:
+    """Connect as `psql` does. Database errors become `AgentError`."""
+    import psycopg
+
+    try:
+        with psycopg.connect(
+            conninfo,
+            passfile=env.get("PGPASSFILE"),
+            connect_timeout=env.get("PGCONNECT_TIMEOUT"),
+            options=psql_environment()["PGOPTIONS"],
+            autocommit=True,
+        ) as session:
+            yield session
+    except psycopg.Error as error:
+        raise AgentError(error.diag.message_primary or first_error(str(error))) from error
+
+
 class Instance:
     """The server on the data directory `path`. Only one runs at a time."""
 
@@ -113,7 +142,7 @@ class Instance:
 
     def execute(self, statements: str, database: str = "postgres") -> str:
         """Run statements and return their rows as text."""
-        return psql(self.conninfo(database), f"set search_path = pg_catalog;\n{statements}", os.environ)
+        return psql(self.conninfo(database), statements, os.environ)
 
     def query_column(self, query: str, database: str = "postgres") -> list[Any]:
         """Return the only column of a query."""

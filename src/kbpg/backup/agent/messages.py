@@ -7,7 +7,7 @@ keep their names, and a new field needs a default. templates/host/cutover-guard.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
 from kbpg.agent.protocol import Reply, Request
@@ -375,11 +375,17 @@ class RemoveCopy(BackupRequest[None]):
 
 @dataclass(frozen=True)
 class Loaded:
-    """`target` is the new schema or database."""
+    """`target` is the new schema or database.
+
+    `dependencies` were restored into that schema too. `missing` describes what did not come back.
+    """
 
     target: str
     tables: int
     rows: int
+    large_objects: int = 0
+    dependencies: list[str] = field(default_factory=list)
+    missing: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True)

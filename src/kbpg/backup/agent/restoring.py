@@ -258,7 +258,7 @@ def run_partial_load_job(request: LoadSelection) -> Loaded:
         partial.check_selection_can_be_loaded(copy, selection, request.primary)
         restore.update(status=FAILED)  # if this job is killed now, the copy must not be used
         try:
-            partial.rename_selection_in_copy(copy, selection)
+            partial.rename_selection_in_copy(copy, selection, request.primary)
         except AgentError:
             restore.update(status=DONE)
             raise

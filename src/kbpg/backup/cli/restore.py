@@ -38,6 +38,7 @@ from kbpg.needs import Access, Effect, Needs, Situation
 from kbpg.resources.ownership import repair_service_file_owners
 from kbpg.services.layout import repository_path
 from kbpg.session import read_context
+from kbpg.text import escape_unprintable
 
 app = command_with_subcommands()
 COPY_KEPT = (
@@ -375,11 +376,26 @@ def _load_partial_restore(
     rows = loaded.rows
     if options.json:
         names = {"database": database if part else target, "schema": target if part else None}
-        console.print_json({**names, "rows": rows, **_restored_copy_to_json(copy)})
+        related = {
+            "large_objects": loaded.large_objects,
+            "dependencies": loaded.dependencies,
+            "missing": loaded.missing,
+        }
+        console.print_json({**names, "rows": rows, **related, **_restored_copy_to_json(copy)})
         return
     place = f"schema {target} of {database}" if part else f"database {target}"
     counts = f"{format_count(loaded.tables, 'table')}, {format_count(rows, 'row')}"
+    if loaded.large_objects:
+        counts += f", {format_count(loaded.large_objects, 'large object')}"
     lines = [Line(f"restored {part or database} into {place}: {counts}", Style.GOOD)]
+    lines += [
+        Line(f"also restored there, because it was dropped or changed: {escape_unprintable(each)}")
+        for each in loaded.dependencies
+    ]
+    if loaded.dependencies:
+        warning = "DROP SCHEMA with CASCADE also drops the columns that use these, even in a table moved back"
+        lines.append(Line(warning, Style.WARNING))
+    lines += [Line(f"not restored: {escape_unprintable(each)}", Style.WARNING) for each in loaded.missing]
     if "." in part:
         schema, _, name = part.partition(".")
         lines.append(Line(f"to move it back: alter table {target}.{name} set schema {schema}", Style.HINT))
