@@ -396,6 +396,7 @@ def test_postgresql_reads_what_patroni_writes_for_it(examples: list[Example], po
     for example, answer in zip(examples, postgresql.answers["node"], strict=True):
         boss, hba = example.inventory.cluster.superuser, SPOKEN[example.tls].hba
         rules = [["local", ["all"], [boss], None, None, "peer", ["map=kbpg"], None]]
+        rules += [["local", ["kbpg_import"], ["kbpg_import"], None, None, "scram-sha-256", None, None]]
 
         def rule(databases: str, users: str, address: str, method: str, hba: str = hba) -> list[Any]:
             lists = (databases.split(","), users.split(","))

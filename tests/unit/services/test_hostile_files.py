@@ -111,11 +111,11 @@ def read_patroni(inventory: Inventory, found: dict[str, str], tls: TlsState) -> 
     direct = [
         [spoken.hba, "all", r.name, each, "scram-sha-256"] for r in inventory.roles for each in r.direct_from
     ]
-    assert len(hba) == 1 + 3 * (1 + len(inventory.db)) + 2 * len(inventory.proxies) + len(direct)
+    assert len(hba) == 2 + 3 * (1 + len(inventory.db)) + 2 * len(inventory.proxies) + len(direct)
     assert hba[len(hba) - len(direct) :] == direct
     assert hba[0] == ["local", "all", cluster.superuser, "peer", "map=kbpg"]
-    assert {words[4] for words in hba[1:]} == {"scram-sha-256", "reject"}
-    assert {words[0] for words in hba[1:]} == {spoken.hba}
+    assert {words[4] for words in hba[2:]} == {"scram-sha-256", "reject"}
+    assert {words[0] for words in hba[2:]} == {spoken.hba}
     assert file["postgresql"]["pg_ident"] == [f"kbpg postgres {cluster.superuser}"]
     dcs = patroni.build_dynamic_config(inventory, postgres.compute_parameters(MEMORY, CORES, inventory))
     options = [{"encoding": "UTF8"}, {"locale": inventory.postgresql.locale}, "data-checksums"]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
+from kbpg.migration.agent import owners
 from kbpg.migration.agent.catalog import Table
 from kbpg.migration.agent.comparison_progress import RemainingBytes
 from kbpg.migration.agent.server import SqlConnection, on_each
@@ -13,6 +15,8 @@ SMALL_TABLE = 4 << 20
 TABLES_PER_QUERY = 50
 BLOCKS_PER_QUERY = 32768
 TID_RANGE_SCANS_SINCE = 14
+SUMS = "number bigint, count bigint, hashes numeric"
+"""The columns of a query that sums up the hashes of groups of rows."""
 LARGE_OBJECTS = Table(
     "pg_largeobject_metadata",
     0,
@@ -31,13 +35,20 @@ def row_hash(sessions: Sequence[SqlConnection], table: Table) -> str:
     return f'hashtextextended({text} collate "C", 0)'
 
 
+def _sum_tables(session: SqlConnection, queries: Mapping[str, str]) -> list[Any]:
+    rows = []
+    for names in owners.by_owner(session, list(queries)).values():
+        rows += owners.read(session, names, " union all ".join(queries[name] for name in names), SUMS)
+    return sorted(rows)
+
+
 def unequal(sessions: Sequence[SqlConnection], tables: Sequence[Table]) -> list[Table]:
     """Return the tables that differ now, which they also do while a change is on its way."""
-    query = " union all ".join(
-        f"select {number}, count(*), sum({row_hash(sessions, each)}) from only {each.name}"
+    queries = {
+        each.name: f"select {number}, count(*), sum({row_hash(sessions, each)}) from only {each.name}"
         for number, each in enumerate(tables)
-    )
-    ours, theirs = map(sorted, on_each(sessions, SqlConnection.rows, query))
+    }
+    ours, theirs = on_each(sessions, _sum_tables, queries)
     return [table for table, one, other in zip(tables, ours, theirs, strict=True) if one != other]
 
 
@@ -53,9 +64,8 @@ def _checksum(
         session.run("set local enable_seqscan = off")
     rows = total = 0
     for part in parts:
-        ((count, hashes),) = session.rows(
-            f"select count(*), sum({hashed}) from only {table.name} where {part}"
-        )
+        query = f"select count(*), sum({hashed}) from only {table.name} where {part}"
+        ((count, hashes),) = owners.read(session, [table.name], query, "count bigint, hashes numeric")
         rows, total = rows + count, total + int(hashes or 0)
         remaining.subtract(table.size // len(parts) // 2)  # the other half is the other server's
     return rows, total

@@ -180,7 +180,8 @@ def clean_up(request: messages.CleanUp) -> None:
 
 
 def _import(link: messages.ImportLink) -> Import:
-    return Import(Server(link.source), Server(link.target), link.into, link.slot, link.keep_roles)
+    source = Server(link.source, is_external=True)
+    return Import(source, Server(link.target), link.into, link.slot, link.keep_roles)
 
 
 def check_import(request: messages.CheckImport) -> messages.ImportCheck:

@@ -13,18 +13,13 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from psycopg.conninfo import make_conninfo
 from psycopg.sql import Identifier
 
 from kbpg.agent.protocol import AgentError
-from kbpg.migration.agent import IMPORT
+from kbpg.migration.agent import IMPORT, loader
 from kbpg.migration.agent.catalog import list_relations
 from kbpg.migration.agent.server import APPLICATION, Server, SqlConnection
 from kbpg.migration.agent.table_triggers import TRUNCATE_BLOCK, WRITE_BLOCK
-from kbpg.own_sessions import (
-    OWN_SETTINGS,
-    format_options,
-)
 
 LARGE_TABLE = 16 << 20
 _DUMP_OPTIONS = ("--no-password", "--no-publications", "--no-subscriptions", "--no-security-labels")
@@ -85,22 +80,22 @@ def transfer(
     copy, extensions = target.database(database), dict(source.main.rows(_EXTENSIONS))
     dump = ["pg_dump", f"--dbname={source.conninfo(source.main.database)}", *_DUMP_OPTIONS]
     dump += [f"--snapshot={snapshot}", "--format=custom", f"--exclude-schema={IMPORT}"]
-    settings = OWN_SETTINGS | {"temp_file_limit": "-1"}  # for index builds
-    unlimited = make_conninfo(target.conninfo(database), options=format_options(settings))
-    restore = ["pg_restore", f"--dbname={unlimited}", *_RESTORE_OPTIONS]
+    restore = ["pg_restore", *_RESTORE_OPTIONS]
     restore += ["--no-owner", "--no-privileges"] if owner else []
     skipped = [*_NOT_RESTORED, *(["SCHEMA - "] if owner else [])]
     if extensions.pop("pg_cron", None):  # it can exist only in the database that cron.database_name names
         dump += ["--exclude-schema=cron"]
         restore += ["--exclude-schema=cron"]
         skipped += ["ACL - SCHEMA cron "]
+    copy.run(f"create schema {IMPORT}")  # before the restored code can take this name
     for name, former in source.main.rows(_SCHEMAS):
         copy.run(
             "create schema if not exists {} authorization {}", Identifier(name), Identifier(owner or former)
         )
     for name, schema in extensions.items():
         copy.run("create extension if not exists {} schema {} cascade", Identifier(name), Identifier(schema))
-    with tempfile.TemporaryDirectory() as directory:
+    with tempfile.TemporaryDirectory() as directory, loader.login_for(target, database, owner) as login:
+        restore += [f"--dbname={login}"]
         archive, contents = Path(directory, "schema"), Path(directory, "contents")
         _run([*dump, "--schema-only", f"--file={archive}"])
         entries = _split(_run(["pg_restore", "--list", str(archive)]).splitlines(), skipped)[0]
@@ -122,9 +117,6 @@ def transfer(
         # In parallel, pg_restore can add a foreign key before the key of a table with subpartitions is complete
         for selected in _split(entries, ("FK CONSTRAINT ", "COMMENT .* CONSTRAINT ")):
             restore_schema(selected, "--section=post-data", f"--jobs={jobs}")
-    if owner:
-        for oid in copy.column("select oid from pg_largeobject_metadata"):
-            copy.run("alter large object {} owner to {}", oid, Identifier(owner))
 
 
 def _copy_data(source: SqlConnection, dump: Sequence[str], restore: Sequence[str], jobs: int) -> None:

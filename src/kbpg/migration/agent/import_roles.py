@@ -31,6 +31,8 @@ select pg_get_userbyid(roleid), rolname, bool_or(admin_option),
        bool_or(coalesce((to_jsonb(m) -> 'inherit_option')::bool, rolinherit)),
        bool_or(coalesce((to_jsonb(m) -> 'set_option')::bool, true))
   from pg_auth_members m join pg_roles r on r.oid = member group by 1, 2"""
+_FUNCTION_OWNERS = """
+select rolname::text from pg_roles where not rolsuper and oid in (select proowner from pg_proc) order by 1"""
 _SETTINGS = """
 select pg_get_userbyid(setrole), split_part(entry, '=', 1), substr(entry, strpos(entry, '=') + 1)
   from pg_db_role_setting, unnest(setconfig) entry, pg_database d
@@ -107,6 +109,11 @@ class RoleImport:
             problem = "roles of the same name have more privileges in this cluster"
             yield Obstacle("role-conflict", problem, "rename them on the source", conflicts)
         notes = {
+            (
+                "restored-as-superuser",
+                "with --keep-roles, the functions of these roles can run as this cluster's superuser during the copy",
+                "import without --keep-roles unless you trust them",
+            ): self._source.column(_FUNCTION_OWNERS),
             (
                 "roles-exist",
                 "these roles exist in this cluster, keep their passwords, and get their namesakes' privileges",

@@ -6,10 +6,11 @@ import re
 
 import psycopg
 
+from kbpg.agent.as_owner import as_owner
 from kbpg.agent.protocol import AgentError, report_progress
-from kbpg.migration.agent import replication
+from kbpg.migration.agent import owners, replication
 from kbpg.migration.agent.catalog import QUOTED_COLUMN, Table, list_relations
-from kbpg.migration.agent.checksums import row_hash
+from kbpg.migration.agent.checksums import SUMS, row_hash
 from kbpg.migration.agent.comparison_progress import RemainingBytes
 from kbpg.migration.agent.replication import Link
 from kbpg.migration.agent.server import SqlConnection, on_each
@@ -26,24 +27,33 @@ def copy_differences(
     """Group the rows by their hash, and replace the groups that differ. Return whether there were any."""
     hashed = row_hash((source, target), table)
     bucket, rows = f"{hashed} & {BUCKETS - 1}", f"from only {table.name} where ({condition})"
-    ours, theirs = on_each(
-        (source, target), SqlConnection.rows, f"select {bucket}, count(*), sum({hashed}) {rows} group by 1"
-    )
+    sums = f"select {bucket}, count(*), sum({hashed}) {rows} group by 1"
+    ours, theirs = on_each((source, target), owners.read, [table.name], sums, SUMS)
     differing = {str(row[0]) for row in set(ours) ^ set(theirs)}
     if not differing:
         return False
     rows += f" and {bucket} = any('{{{','.join(differing)}}}'::bigint[])"
     columns = source.value(_WRITABLE_COLUMNS, table.name)
-    target.run(f"delete {rows}")
+    # COPY cannot run as the owner, so the rows arrive as text. The view only provides their type.
+    target.run(
+        "create temporary table if not exists kbpg_lines (line text);"
+        f" create temporary view kbpg_row as select {columns} from {table.name}"
+    )
     with (
         target.without_send_timeout(),
-        source.connection.cursor().copy(f"copy (select {columns} {rows}) to stdout") as reader,
-        target.connection.cursor().copy(
-            f"copy {table.name} {columns and f'({columns})'} from stdin"
-        ) as writer,
+        owners.copy_out(source, table.name, f"select row({columns})::text {rows}") as reader,
+        target.connection.cursor().copy("copy kbpg_lines from stdin") as writer,
     ):
         for data in reader:
             writer.write(data)
+    insert = (
+        f"insert into {table.name} {columns and f'({columns})'} overriding system value"
+        " select (parsed).* from (select line::kbpg_row as parsed from kbpg_lines offset 0) lines"
+    )
+    [owner] = owners.by_owner(target, [table.name])
+    target.run("grant select on kbpg_lines to public")
+    target.run(as_owner(owner, f"begin atomic delete {rows}; {insert}; end"))
+    target.run("truncate kbpg_lines; drop view kbpg_row")
     return True
 
 
@@ -54,7 +64,7 @@ def _repair(source: SqlConnection, target: SqlConnection, table: Table) -> bool:
         functions = re.findall(r"^\S+ function [^\s]+", error.diag.context or "", re.MULTILINE)
         raise AgentError(
             f"could not copy table {table.name} in database {source.database}: {error.diag.message_primary}",
-            functions,
+            [each for each in functions if each != 'SQL function "run"'],
             "if a function needs the search path, run ALTER FUNCTION … SET search_path FROM CURRENT, and try again",
         ) from error
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kbpg.agent.protocol import AgentError
+from kbpg.migration.agent import owners
 from kbpg.migration.agent.catalog import USER_RELATIONS, extension_data, list_relations
 from kbpg.migration.agent.server import SqlConnection
 
@@ -59,7 +60,8 @@ select seqrelid::regclass::text, c.oid::regclass::text, quote_ident(attname), se
  where atttypid in ('int2'::regtype, 'int4'::regtype, 'int8'::regtype)"""
     for sequence, table, column, step, least, most in session.rows(query):
         furthest = max if step > 0 else min
-        used = session.value(f"select {furthest.__name__}({column}) from {table}")
+        select = f"select {furthest.__name__}({column}) from {table}"
+        [(used,)] = owners.read(session, [table], select, "used bigint")
         last = session.value(f"select last_value from {sequence}")
         value = furthest(last, last if used is None else used)
         margin = min(SAFETY_MARGIN, abs((most if step > 0 else least) - value) // abs(step) // 10)

@@ -79,8 +79,9 @@ def on_each(items: Iterable[Any], function: Callable[..., T], *arguments: object
 class SqlConnection:
     """An autocommit connection. The `{}` in a statement are filled with literals or identifiers."""
 
-    def __init__(self, connection: psycopg.Connection[Any]) -> None:
+    def __init__(self, connection: psycopg.Connection[Any], *, is_external: bool) -> None:
         self.connection = connection
+        self.is_external = is_external
         self.database, self.major = connection.info.dbname, connection.info.server_version // 10000
         self._prepared = 0
 
@@ -127,9 +128,13 @@ class SqlConnection:
 
 
 class Server:
-    """`parameters` are libpq's. Their `dbname` is used for statements that concern the whole server."""
+    """`parameters` are libpq's. Their `dbname` is used for statements that concern the whole server.
 
-    def __init__(self, parameters: Mapping[str, str]) -> None:
+    The source of an import `is_external`: it may be a standby, and is read as the user that was given for it.
+    """
+
+    def __init__(self, parameters: Mapping[str, str], *, is_external: bool = False) -> None:
+        self._is_external = is_external
         self.parameters = {**NETWORK, **parameters}
         self._sessions: dict[str, SqlConnection] = {}
 
@@ -138,7 +143,7 @@ class Server:
 
     def open(self, database: str) -> SqlConnection:
         """Return a new session."""
-        session = SqlConnection(self.connect(database))
+        session = SqlConnection(self.connect(database), is_external=self._is_external)
         superuser = session.connection.info.parameter_status("is_superuser") == "on"
         settings = SETTINGS | (SUPERUSER_SETTINGS if superuser else {})
         session.run(

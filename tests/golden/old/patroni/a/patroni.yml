@@ -67,6 +67,8 @@ postgresql:
   pg_hba:
     # The container's user is the superuser on the Unix socket: for Patroni, and for emergency access.
     - "local all root peer map=kbpg"
+    # This role exists only while an import loads its copy.
+    - "local kbpg_import kbpg_import scram-sha-256"
     # Patroni and kbpg on this node; replication, pg_rewind and administration from the other nodes.
     - "hostssl replication replicator 127.0.0.1/32 scram-sha-256"
     - "hostssl postgres rewind_user 127.0.0.1/32 scram-sha-256"
