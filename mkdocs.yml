@@ -54,6 +54,7 @@ nav:
       - concepts.md
       - health.md
       - security.md
+      - application-code.md
       - containers.md
       - patroni.md
   - Reference:

@@ -54,7 +54,8 @@ OWN = "create sequence t_id_seq"
 def test_sequences_near_their_limit(session, schema, value, expected):
     session.execute(f"{schema}; select setval('t_id_seq', {value})")
     found = [queries.UsedSequence(*row) for row in session.execute(queries.SEQUENCES_QUERY)]
-    assert [(each.columns, each.limit) for each in found] == ([expected] if expected else [])
+    limits = [([column[:2] for column in each.columns], each.limit) for each in found]
+    assert limits == ([expected] if expected else [])
 
 
 def test_a_locked_sequence_does_not_block_the_diagnosis(servers, session):  # noqa: F811

@@ -84,7 +84,10 @@ def _format_blocking_session(holder: ActiveSession, waiting: Sequence[ActiveSess
             f"{_format_age(holder.open_seconds)}",
             Style.WARNING,
         ),
-        Line(f"to terminate it: kbpg psql -- -c 'select pg_terminate_backend({holder.pid})'", Style.HINT),
+        Line(
+            f"to terminate it: kbpg psql -- -d postgres -c 'select pg_terminate_backend({holder.pid})'",
+            Style.HINT,
+        ),
     ]
 
 

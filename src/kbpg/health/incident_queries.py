@@ -117,7 +117,8 @@ with uses (sequence, relation, number) as (
    where d.classid = 'pg_catalog.pg_attrdef'::regclass and d.refclassid = 'pg_catalog.pg_class'::regclass),
 narrow as (
   select sequence, min(case t.typlen when 2 then 32767 else 2147483647 end) as highest, max(c.relpages) as pages,
-         array_agg(array[format('%s.%I', c.relnamespace::regnamespace, c.relname), quote_ident(a.attname)]) as columns
+         array_agg(array[format('%s.%I', c.relnamespace::regnamespace, c.relname), quote_ident(a.attname),
+                         c.relowner::regrole::text]) as columns
     from uses join pg_catalog.pg_attribute a on (a.attrelid, a.attnum) = (relation, number)
     join pg_catalog.pg_class c on c.oid = relation join pg_catalog.pg_type t on t.oid = a.atttypid
    where coalesce(nullif(t.typbasetype, 0), t.oid) in ('int2'::regtype, 'int4'::regtype) and a.attinhcount = 0
@@ -142,7 +143,7 @@ select current_database()::text, name, coalesce(columns, '{}'), value, last::big
 
 
 class UsedSequence(NamedTuple):
-    """The names are quoted. `columns` are the pairs of table and column that are narrower than bigint."""
+    """The names are quoted. `columns` has the table, name and owner of those that are narrower than bigint."""
 
     database: str
     name: str

@@ -7,7 +7,9 @@ standard input into a file in the container's memory, which is removed once psql
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
+from itertools import zip_longest
 
 from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
@@ -21,6 +23,7 @@ CONNECT_TIMEOUT = 5
 SUPERUSER_OPTIONS = "-c pg_stat_statements.track_utility=off -c role=none"
 """A typed statement may set a password, which members of pg_monitor could read. Another default role would lack the
 privileges for the remedies that kbpg prints."""
+_ONLY_DATABASE = re.compile(r"[\w-]+|dbname=('([^'\\]|\\.)*'|[^'\s]\S*)")
 _DOCKER_EXEC = ("docker", "exec", "--interactive")
 _WRITE_PASSWORD_FILE_SCRIPT = """\
 umask 077
@@ -43,10 +46,16 @@ def superuser_psql_command(context: Context, words: Sequence[str], *, terminal: 
         "PGDATABASE": context.inventory.cluster.database,
         "PGPORT": str(context.inventory.ports.postgresql),
     }
-    # Other arguments may change the connection: only a superuser may set these, and PgBouncer rejects them
-    if all(word == "--command" for word in words[::2]):
+    # Only a superuser may set these, and PgBouncer rejects them
+    if all(_keeps_login(*pair) for pair in zip_longest(words[::2], words[1::2], fillvalue="")):
         settings["PGOPTIONS"] = SUPERUSER_OPTIONS
     return [*_docker_exec_prefix(settings, terminal), "psql", *words]
+
+
+def _keeps_login(option: str, value: str) -> bool:
+    if option == "-d":  # it also takes a connection string
+        return bool(_ONLY_DATABASE.fullmatch(value))
+    return option in ("--command", "-c", "-v")
 
 
 def pooled_psql_command(

@@ -285,9 +285,11 @@ def extensions_fact(context: Context, database: str) -> RowsFact:
 
 
 _SET_SEARCH_PATH_SQL = """
+SET LOCAL search_path = pg_catalog;
 SELECT pg_catalog.set_config('search_path', nspname, false) FROM pg_catalog.pg_namespace WHERE nspname = 'public'
 """
 _SET_OWNER_ROLE_SQL = """
+SET LOCAL search_path = pg_catalog;
 SELECT pg_catalog.set_config('role', {owner}, false)
   FROM pg_catalog.pg_available_extension_versions v JOIN pg_catalog.pg_available_extensions e USING (name)
  WHERE v.name = {name} AND v.trusted AND v.version = coalesce({version}, e.default_version)

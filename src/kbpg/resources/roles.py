@@ -151,7 +151,7 @@ class NoPasswordsInStatStatements(Resource):
         database, schema, _ = max(self._count_by_database(runtime.facts), key=lambda found: found[2])
         forget = SQL(
             "SELECT {0}.pg_stat_statements_reset(userid, dbid, queryid)"
-            " FROM {0}.pg_stat_statements WHERE query ~* {1}"
+            " FROM {0}.pg_stat_statements WHERE query OPERATOR(pg_catalog.~*) {1}"
         ).format(Identifier(schema), Literal(PASSWORD_STATEMENT_PATTERN))
         sql.execute(runtime.host, self._context.superuser_login(database), forget)
 

@@ -69,7 +69,10 @@ class Override:
 
     @property
     def reset_statements(self) -> tuple[str, ...]:
-        statements = (f"alter system reset {quote_parameter_name(self.name)}", "select pg_reload_conf()")
+        statements = (
+            f"alter system reset {quote_parameter_name(self.name)}",
+            "select pg_catalog.pg_reload_conf()",
+        )
         if self.context is None:  # PostgreSQL 16 resets only a parameter that the session knows
             return (f"set {quote_parameter_name(self.name)} = ''", *statements)
         return statements

@@ -6,6 +6,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from kbpg.agent.as_owner import as_owner
+from kbpg.services.templates import sql_literal
+
 BUILD_SETTINGS = ("set statement_timeout = 0", "set lock_timeout = 0", "set temp_file_limit = -1")
 """What a superuser runs before a concurrent index build. Reaching one of these limits leaves an invalid index."""
 
@@ -16,7 +19,8 @@ with busy as materialized (
      and l.locktype = 'relation' and l.mode in ('ShareUpdateExclusiveLock', 'AccessExclusiveLock')
      and a.backend_type is distinct from 'autovacuum worker'),
 invalid as materialized (
-  select i.*, c.relname, c.relkind from pg_catalog.pg_index i join pg_catalog.pg_class c on c.oid = i.indexrelid
+  select i.*, c.relname, c.relkind, c.relowner
+    from pg_catalog.pg_index i join pg_catalog.pg_class c on c.oid = i.indexrelid
    where not i.indisvalid and c.relpersistence <> 't' and not pg_is_in_recovery()),
 relevant as materialized (
   select indrelid from invalid
@@ -37,6 +41,7 @@ select current_database()::text, d.name, d.table_name, d.definition, d.indisuniq
        (select coalesce(json_agg(json_build_object(
                  'name', format('%s.%I', p.relnamespace::regnamespace, p.relname),
                  'schema', p.relnamespace::regnamespace::text,
+                 'parent_owner', i.relowner::regrole::text,
                  'is_partitioned', p.relkind = 'p',
                  'new_index', quote_ident(format('idx_%s_%s', i.indexrelid, p.relname)::name),
                  'matching_index', (
@@ -70,6 +75,7 @@ class UnindexedPartition:
 
     name: str
     schema: str
+    parent_owner: str
     is_partitioned: bool
     new_index: str
     matching_index: str | None
@@ -114,15 +120,18 @@ class InvalidIndex:
         return [f"reindex index concurrently {self.name}"]
 
     def _attach_statements(self, partition: UnindexedPartition) -> list[str]:
-        attach = f"alter index {self.name} attach partition"
+        index = partition.matching_index or f"{partition.schema}.{partition.new_index}"
+        # Unlike CREATE INDEX, this evaluates the expressions as the current role
+        alter = sql_literal(f"alter index {self.name} attach partition {index}")
+        attach = as_owner(partition.parent_owner, f"as {alter}")
         if partition.matching_index:
-            return [f"{attach} {partition.matching_index}"]
+            return [attach]
         create = "create unique index" if self.is_unique else "create index"
         if not partition.is_partitioned:
             create += " concurrently"
         return [
             f"{create} {partition.new_index} on only {partition.name} using {self.definition}",
-            f"{attach} {partition.schema}.{partition.new_index}",
+            attach,
         ]
 
 

@@ -6,8 +6,11 @@ import re
 import shlex
 
 
-def kbpg_psql_command(*statements: str, database: str = "", host: str = "") -> str:
-    """Return a command that runs the statements on `host` or the primary; with `database`, until one fails."""
+def kbpg_psql_command(*statements: str, database: str = "postgres", host: str = "") -> str:
+    """Return a command that runs the statements on `host` or the primary, until one fails.
+
+    The owner of any other `database` chooses its search path, so statements there must qualify every name.
+    """
     from psycopg.conninfo import make_conninfo
 
     words = [
@@ -15,11 +18,9 @@ def kbpg_psql_command(*statements: str, database: str = "", host: str = "") -> s
         *([f"--host {host}"] if host else []),
         *(f"-c {quote_for_shell(s)}" for s in statements),
     ]
-    if database:  # psql would read a name with "=" or "://" as a connection string
-        target = (
-            database if re.fullmatch(r"\w+", database) else quote_for_shell(make_conninfo(dbname=database))
-        )
-        words.append(f"-- -v ON_ERROR_STOP=1 -d {target}")
+    # psql would read a name with "=" or "://" as a connection string
+    target = database if re.fullmatch(r"\w+", database) else quote_for_shell(make_conninfo(dbname=database))
+    words.append(f"-- -v ON_ERROR_STOP=1 -d {target}")
     return " ".join(words)
 
 

@@ -35,7 +35,7 @@ def test_output_shows_the_blocking_session_and_how_to_terminate_it() -> None:
         "1 session is blocked by pid 1: kb_app from 192.0.2.9 (web), idle in transaction, transaction age 75.0 s"
         in shown
     )
-    assert "to terminate it: kbpg psql -- -c 'select pg_terminate_backend(1)'" in shown
+    assert "to terminate it: kbpg psql -- -d postgres -c 'select pg_terminate_backend(1)'" in shown
     assert any("update t set a = 1" in line for line in shown), "on one line"
 
 

@@ -114,7 +114,7 @@ def test_unsafe_alter_system_setting_is_reset() -> None:
     assert (finding.id, finding.repair and finding.repair.parameters) == ("unsafe-setting", {"name": "fsync"})
     assert risk(finding) == "none"
     assert finding.remedy.endswith(
-        """-d postgres -c "alter system reset fsync" -c "select pg_reload_conf()"'"""
+        """-d postgres -c "alter system reset fsync" -c "select pg_catalog.pg_reload_conf()"'"""
     )
 
 

@@ -80,7 +80,7 @@ def test_a_leaking_applications_name_stays_text(scenario):
     scenario.say("db-1", scenario.ask.views.sessions, [session(5), *leaked])
     scenario.say("proxy-1", DirectUsageFact(8404), {"limit": 125, "primary": 121, "replicas": 0})
     remedy = only(scenario, "direct-connections-full").remedy
-    assert shlex.split(remedy)[-1].endswith("application_name = 'x''; $(reboot)' and state = 'idle'")
+    assert shlex.split(remedy)[5].endswith("application_name = 'x''; $(reboot)' and state = 'idle'")
     assert " -c '" in remedy
 
 
@@ -107,7 +107,9 @@ def test_what_holds_the_horizon(scenario, view, rows, cause):
 @pytest.mark.parametrize(("used", "severity"), [(0.8, Severity.WARNING), (0.96, Severity.CRITICAL)])
 def test_a_sequence_near_its_limit(scenario, used, severity):
     scenario.say(
-        "db-1", scenario.ask.views.sequences[1], [UsedSequence("keybuzz", "s", [["t", "id"]], 9, 10, used)]
+        "db-1",
+        scenario.ask.views.sequences[1],
+        [UsedSequence("keybuzz", "s", [["t", "id", "app"]], 9, 10, used)],
     )
     assert only(scenario, "sequence-limit").severity is severity
 

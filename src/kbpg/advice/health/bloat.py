@@ -34,6 +34,23 @@ select c.oid::regclass::text, coalesce(main.oid, c.oid)::regclass::text, size,
    and i.indisvalid is not false and size >= %s
  order by size desc
 """
+# pg_repack copies the rows and builds the indexes as the superuser. Its search path includes schema public, where a
+# function or an operator can match better than the built-in one. Domains and composite types can contain any call.
+_APPLICATION_CODE_QUERY = """
+with code (class, id, owner, is_used_implicitly) as (
+  select tableoid, oid, proowner, oid in (select castfunc from pg_cast) or pronamespace = to_regnamespace('public')
+         and proname in (select proname from pg_proc where oid < 16384) from pg_proc
+  union all
+  select tableoid, oid, oprowner, oprnamespace = to_regnamespace('public') from pg_operator
+  union all
+  select tableoid, oid, typowner, false from pg_type
+   where typtype <> 'e' and typelem not in (select oid from pg_type where typtype = 'e'))
+select pg_describe_object(class, id, 0) from code join pg_roles r on r.oid = owner
+ where not rolsuper and (is_used_implicitly or (class, id) in (
+   select refclassid, refobjid from pg_depend join pg_index on objid in (indrelid, indexrelid)
+    where classid = 'pg_class'::regclass and indrelid = %s::regclass))
+ order by is_used_implicitly, 1 limit 1
+"""
 
 
 @dataclass(frozen=True)
@@ -70,6 +87,11 @@ def find_bloat(database: Database) -> Iterator[Item | Note]:
             yield _describe(database, relation, free_share, rebuilt_size)
 
 
+def _find_application_code(database: Database, table: str) -> str | None:
+    row = database.primary.execute(_APPLICATION_CODE_QUERY, [table]).fetchone()
+    return row[0] if row else None
+
+
 def _describe(database: Database, relation: _Relation, free_share: float, rebuilt_size: int) -> Item:
     subject = "it" if relation.main == relation.name else "its TOAST table"
     evidence = [
@@ -79,6 +101,11 @@ def _describe(database: Database, relation: _Relation, free_share: float, rebuil
     program = []
     if not relation.is_index and not relation.has_primary_key:
         evidence.append("pg_repack needs a primary key; VACUUM FULL does not, but blocks reads and writes")
+    elif not relation.is_index and (code := _find_application_code(database, relation.main)):
+        evidence += [
+            f"pg_repack could run an application's code as the superuser, through {code}",
+            "VACUUM FULL runs it as the table's owner, but blocks reads and writes",
+        ]
     elif not relation.is_index:
         evidence += [
             "new rows will reuse this space, so shrink the table only if it will not grow again",

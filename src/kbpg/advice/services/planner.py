@@ -32,8 +32,9 @@ alter function pg_temp.kbpg_explain owner to {}
 """)
 # A superuser's statement is planned as the database's owner, who may since have redefined the objects in it
 _ROLE_QUERY = SQL("""
-select r.oid, case when r.rolsuper then pg_get_userbyid(d.datdba) else r.rolname end
-  from pg_roles r, pg_database d
+select r.oid, planned_as.rolname, planned_as.rolsuper
+  from pg_roles r cross join pg_database d
+  join pg_roles planned_as on planned_as.oid = case when r.rolsuper then d.datdba else r.oid end
  where r.rolname = {} and d.datname = current_database()
 """)
 # In ascending precedence. kbpg's own session has replaced the server's search_path.
@@ -88,7 +89,9 @@ class Planner:
         rows = self.transaction.query(_ROLE_QUERY.format(name))
         if not rows:
             raise errors.UndefinedObject(f'role "{name}" does not exist')
-        [(oid, planned_as)] = rows
+        [(oid, planned_as, is_superuser)] = rows
+        if is_superuser:
+            raise errors.FeatureNotSupported("both its role and the database's owner are superusers")
         settings = dict(self.transaction.query(_SETTINGS_QUERY.format(oid)))
         return _Role(planned_as, settings)
 

@@ -109,7 +109,7 @@ class ManagedPublication(PrimaryResource):
                 if member not in others
             ]
         check = _REQUIRE_IDENTITY.format(name=sql_literal(self._publication.name))
-        statements.append(SQL("DO {}").format(Literal(check)))
+        statements.append(SQL("SET LOCAL search_path = pg_catalog; DO {}").format(Literal(check)))
         try:
             self.execute(runtime, SQL("; ").join(statements))
         except HostError as error:

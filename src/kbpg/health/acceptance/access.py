@@ -491,7 +491,7 @@ def _run_pg_sleep_until_cancelled(connection: psycopg.Connection[Any], mark: str
 
 def _wait_until_query_running(subject: AcceptanceSubject, mark: str, runs_on: Sequence[str]) -> None:
     """Wait until the query is running on one of the hosts; an earlier cancel request would be lost."""
-    login = subject.login_for_port(subject.context.inventory.ports.postgresql, admin=True)
+    login = subject.context.superuser_login()
     query = (
         "select count(*) from pg_catalog.pg_stat_activity"
         " where state = 'active' and pid <> pg_backend_pid() and query like '%%' || %s || '%%'"
@@ -639,7 +639,7 @@ def _do_tls_handshake(host: Reader, place: Place, context: ssl.SSLContext, postg
 def check_connections_encrypted(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every current connection is encrypted, according to PostgreSQL and PgBouncer."""
     context = subject.context
-    login = subject.login_for_port(context.inventory.ports.postgresql, admin=True)
+    login = context.superuser_login()
 
     def list_connections(name: str) -> list[tuple[str, str, bool, str]]:
         found = []

@@ -8,7 +8,7 @@ import time
 from typing import Any
 
 import psycopg
-from psycopg.sql import SQL, Identifier, Literal
+from psycopg.sql import SQL, Composable, Identifier, Literal
 
 from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
 from kbpg.health.acceptance.check import (
@@ -113,9 +113,6 @@ def _measure_replication_delay(
 ) -> tuple[dict[str, tuple[float, float]], dict[str, str]]:
     """Write one row and wait for it on the replicas; return each one's delay and round trip in ms, and errors."""
     through = f"replicas:{port}"
-    query = SQL("select count(*) from {} where through = {}").format(
-        subject.trial.qualified_name, Literal(through)
-    )
     login = subject.login_for_port(subject.context.inventory.ports.postgresql, admin=True)
     proxy = subject.first_connected_proxy
     with contextlib.ExitStack() as stack:
@@ -130,12 +127,17 @@ def _measure_replication_delay(
         def wait_for_row(name: str) -> tuple[float, float]:
             for _ in Poll(REPLAY_DEADLINE, 0.001):
                 with contextlib.suppress(psycopg.errors.UndefinedTable):
-                    row = readers[name].execute(query).fetchone()
-                    if row and row[0] == 1:
+                    if count_rows(readers[name], subject.trial.qualified_name, through) == 1:
                         return 1000 * (time.monotonic() - acknowledged), trips[name]
             raise AttemptFailed(f"not visible after {REPLAY_DEADLINE:g} s")
 
         return run_concurrently(replicas, wait_for_row, deadline=REPLAY_DEADLINE + 1)
+
+
+def count_rows(connection: psycopg.Connection[Any], table: Composable, through: str) -> int:
+    """For a superuser. Unlike SELECT, COPY runs no code that the table's owner has put in its place."""
+    with connection.cursor().copy(SQL("copy {} (through) to stdout").format(table)) as output:
+        return list(output.rows()).count((through,))
 
 
 def _measure_round_trip_ms(connection: psycopg.Connection[Any]) -> float:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from kbpg.agent.as_owner import as_owner
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import NO_SINGLE_PRIMARY, Check, Observation
 from kbpg.health.checks.replication import drop_slot_sql
@@ -20,6 +21,7 @@ from kbpg.health.incident_queries import OldTable, UsedSequence
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.cdc import member_slot_name
 from kbpg.services.psql_command import kbpg_psql_command
+from kbpg.services.templates import sql_literal
 
 CRITICAL_AGE, CRITICAL_FRACTION = 1_000_000_000, 0.95
 MULTIXACT_SUSPECT_AGE = 1000
@@ -113,26 +115,28 @@ def check_frozen_age(snapshot: Snapshot) -> Iterator[Observation]:
         )
 
 
+def widen_command(sequence: UsedSequence) -> str:
+    statements = ["set lock_timeout = '5s'", "set temp_file_limit = -1"]
+    for table, column, owner in sequence.columns:  # the rewrite runs the table's constraints
+        alter = sql_literal(f"alter table {table} alter {column} type bigint")
+        statements.append(as_owner(owner, f"as {alter}"))
+    limit = "maxvalue" if sequence.limit > 0 else "minvalue"
+    statements.append(f"alter sequence {sequence.name} as bigint no {limit}")
+    return kbpg_psql_command("; ".join(statements), database=sequence.database)
+
+
 def check_sequences(snapshot: Snapshot) -> Iterator[Observation]:
     for fact in snapshot.ask.views.sequences:
         for each in (UsedSequence(*row) for row in snapshot.on_primary(fact) or ()):
-            statements = [f"alter table {table} alter {column} type bigint" for table, column in each.columns]
-            statements.append(
-                f"alter sequence {each.name} as bigint no {'max' if each.limit > 0 else 'min'}value"
-            )
-            widen = kbpg_psql_command(
-                "; ".join(["set lock_timeout = '5s'", "set temp_file_limit = -1", *statements]),
-                database=each.database,
-            )
             yield Observation(
                 CLUSTER,
                 f"{each.name} in {each.database} is at {each.value:,} of {each.limit:,} ({each.used:.0%})",
                 tuple(
                     f"changing {table}.{column} rewrites the table under an exclusive lock; drop views on it first, "
                     "and widen the columns that reference it too"
-                    for table, column in each.columns
+                    for table, column, _ in each.columns
                 ),
-                f"{widen} && {{kbpg}} reconnect",
+                f"{widen_command(each)} && {{kbpg}} reconnect",
                 severity=Severity.CRITICAL if each.used >= CRITICAL_FRACTION else None,
                 subject=f"{each.database} {each.name}",
             )
@@ -153,7 +157,7 @@ CHECKS = (
         "a sequence is near its limit, or that of its column",
         Severity.WARNING,
         "inserts fail once it is reached",
-        "{kbpg} psql -c 'alter table TABLE alter COLUMN type bigint; alter sequence SEQUENCE as bigint'",
+        "{kbpg} psql --pooled -c 'alter table TABLE alter COLUMN type bigint; alter sequence SEQUENCE as bigint'",
         check_sequences,
         explained_by=NO_SINGLE_PRIMARY,
     ),
