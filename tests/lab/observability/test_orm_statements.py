@@ -3,6 +3,7 @@
 from tests.lab.observability.test_slow_statement import POOLED, sleep_until_next_minute
 
 LOOKUP = "SELECT relname FROM pg_class WHERE relpages IN "
+FIXTURE_QUERY = "select pg_is_in_recovery()"
 RECORDED = ("--since", "1h")
 
 
@@ -36,4 +37,4 @@ def test_variants_probes_and_evictions(cluster):
     (recorded,) = lookups(*RECORDED)
     (shown,) = cluster.json("queries", "show", live["queryids"][-1])["statements"]
     assert live["calls"] == recorded["calls"] == shown["calls"] == 160
-    assert {each["text"] for each in idle} <= {"BEGIN", "COMMIT"}
+    assert {each["text"] for each in idle} <= {"BEGIN", "COMMIT", FIXTURE_QUERY}
