@@ -78,7 +78,8 @@ class Screen:
         for line in text.expandtabs().splitlines():
             self._add(line)
         self._add_table(
-            (*_USAGE_HEADER, "run by"), [(*_usage_cells(cost.usage), _origin(cost)) for cost in costs]
+            (*_USAGE_HEADER, "run by"),
+            [(*_usage_cells(cost.usage), _origin_and_variants(cost)) for cost in costs],
         )
 
     def add_course(self, course: Sequence[UsageInterval]) -> None:
@@ -108,7 +109,9 @@ class Screen:
             )
             self._add_statement(change.cost.statement)
             self._add(f"  {_evidence(change, recorded_seconds)}")
-            self._add(f"  queryid {change.cost.statement.queryid}, {_origin(change.cost)}", Style.QUIET)
+            self._add(
+                f"  queryid {change.cost.statement.queryid}, {_origin_and_variants(change.cost)}", Style.QUIET
+            )
         if omitted:
             self._add(f"and {omitted} more; use -n to show them", Style.QUIET)
 
@@ -253,8 +256,13 @@ def _usage_cells(usage: Usage) -> tuple[str, ...]:
 
 
 def _origin(cost: StatementCost) -> str:
+    return f"{role_and_database(cost.statement)} on {', '.join(cost.hosts)}"
+
+
+def _origin_and_variants(cost: StatementCost) -> str:
+    """This is too long for a row that also has the queryid."""
     variants = f" ({len(cost.queryids)} variants)" if len(cost.queryids) > 1 else ""
-    return f"{role_and_database(cost.statement)} on {', '.join(cost.hosts)}{variants}"
+    return _origin(cost) + variants
 
 
 def _largest_share(amounts: Mapping[str, float]) -> str:
