@@ -22,7 +22,7 @@ def test_a_mistyped_name_leaves_the_copy_usable(
     app.ask(app.copy, "create table numbers as select generate_series(1, 9) as n")
     with pytest.raises(Exception, match="does not exist"):
         bring(typo)
-    assert bring("public.numbers") == Loaded(TARGET, tables=1, rows=9)
+    assert bring("public.numbers") == Loaded(TARGET, tables=1, rows=9, large_objects=0)
 
 
 @pytest.mark.parametrize("part", ["public.numbers", "public", ""])
@@ -82,7 +82,7 @@ def test_partitioned_table_is_restored_with_all_partitions(
     app: Servers, bring: Callable[..., Loaded]
 ) -> None:
     app.both(PARTITIONED)
-    assert bring("public.events") == Loaded(TARGET, tables=2, rows=2)
+    assert bring("public.events") == Loaded(TARGET, tables=2, rows=2, large_objects=0)
     assert app.rows(f"{TARGET}.events") == 2
 
 
@@ -95,7 +95,7 @@ create index on items using gin (tags);
 insert into items values ('colour => red', '<a>b</a>');
 """)
     before = app.living_data()
-    assert bring("public") == Loaded(TARGET, tables=1, rows=1)
+    assert bring("public") == Loaded(TARGET, tables=1, rows=1, large_objects=0)
     assert app.ask(app.living, f"select tags -> 'colour', title from {TARGET}.items") == "red|b"  # noqa: S608
     assert app.living_data() == before
 
@@ -108,7 +108,7 @@ def test_table_restore_is_refused_if_a_publication_covers_all_tables(
     try:
         with pytest.raises(Exception, match=r"everything is for all tables.* --database app"):
             bring("public.orders")
-        assert bring("") == Loaded(TARGET, tables=1, rows=0)
+        assert bring("") == Loaded(TARGET, tables=1, rows=0, large_objects=0)
     finally:
         app.ask(app.living, "select pg_drop_replication_slot('subscriber')")
 
@@ -152,7 +152,7 @@ grant select on "données" to reader;
 """,
     )
     before = app.ask(app.copy, LIKE % "app")
-    assert bring("") == Loaded(TARGET, tables=1, rows=1)
+    assert bring("") == Loaded(TARGET, tables=1, rows=1, large_objects=0)
     assert app.ask(app.living, LIKE % TARGET) == before
     seen = """set client_encoding = utf8; set role reader; select * from "données";"""
     assert app.ask(app.living, seen, TARGET) == "été"

@@ -167,3 +167,8 @@ def test_a_table_restore_prints_what_came_with_it_and_what_did_not(
     assert "5 rows, 5 large objects" in printed
     assert "dropped or changed: type public.state" in printed
     assert r'not restored: view public."a\x1b"' in printed
+
+    loaded = Loaded("restored", 1, 5)  # from an older agent
+    with Console(mask=str) as console:
+        _load_partial_restore(Options(capabilities=CAPABILITIES), console, Mock(), Mock(), request)
+    assert "restored no large objects" in capsys.readouterr().err

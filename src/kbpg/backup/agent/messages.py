@@ -377,13 +377,14 @@ class RemoveCopy(BackupRequest[None]):
 class Loaded:
     """`target` is the new schema or database.
 
-    `dependencies` were restored into that schema too. `missing` describes what did not come back.
+    `dependencies` were restored into that schema too. `missing` describes what did not come back. An older
+    agent restores no `large_objects` with a table, and does not count them.
     """
 
     target: str
     tables: int
     rows: int
-    large_objects: int = 0
+    large_objects: int | None = None
     dependencies: list[str] = field(default_factory=list)
     missing: list[str] = field(default_factory=list)
 

@@ -41,6 +41,10 @@ from kbpg.session import read_context
 from kbpg.text import escape_unprintable
 
 app = command_with_subcommands()
+OUTDATED_AGENT = (
+    "warning: the hosts' backup agent is outdated, and restored no large objects; "
+    "if the rows refer to any, run kbpg apply-all and restore again"
+)
 COPY_KEPT = (
     "the restored copy is kept: a restore with the same --to reuses it, kbpg restore discard removes it"
 )
@@ -374,6 +378,8 @@ def _load_partial_restore(
     console.stop_spinner()
     target = loaded.target
     rows = loaded.rows
+    if part and loaded.large_objects is None:
+        console.log_line(OUTDATED_AGENT, Style.WARNING)
     if options.json:
         names = {"database": database if part else target, "schema": target if part else None}
         related = {
