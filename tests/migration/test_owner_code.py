@@ -21,13 +21,18 @@ from kbpg.advice.health.invalid_indexes import find_invalid_indexes
 from kbpg.advice.health.missing_indexes import find_missing_indexes
 from kbpg.advice.health.recall import RecallRequest, measure_recall
 from kbpg.agent.as_owner import as_owner
-from kbpg.health.acceptance.live import count_rows
+from kbpg.drills import database as drill_database
+from kbpg.drills.workload import INSERT_SQL, LAST_ROW_SQL
+from kbpg.health.acceptance.access import LOGIN_QUERY
+from kbpg.health.acceptance.live import build_insert_statement, count_rows
 from kbpg.health.checks.sessions import terminate_command
 from kbpg.health.checks.wraparound import widen_command
 from kbpg.health.incident_queries import SEQUENCES_QUERY, UsedSequence
+from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.local import DEFAULT_INVENTORY
 from kbpg.migration.agent import checksums, messages
 from kbpg.operations.attach import superuser_psql_command
+from kbpg.own_sessions import format_options
 from kbpg.resources import databases
 from kbpg.services.psql_command import kbpg_psql_command
 
@@ -201,6 +206,41 @@ def test_validate_reads_no_view_in_place_of_its_table(server):
         assert count_rows(connection, SQL("t"), "a") == 1
         with pytest.raises(psycopg.errors.WrongObjectType):
             count_rows(connection, SQL("v"), "a")
+
+
+def test_validate_logs_in_and_writes_as_the_superuser(server):
+    server.sql(f"create table t (id int, through text); {INDEX} {HOSTILE_DEFAULTS}")
+    server.sql(
+        "create function public.pg_is_in_recovery() returns bool return owner_code.report('path', 1) = 0"
+    )
+    with server.connect("admin") as connection:
+        connection.execute(LOGIN_QUERY)
+    subject = SimpleNamespace(
+        context=SimpleNamespace(credentials=SimpleNamespace(app_user="owner")),
+        trial=SimpleNamespace(schema="public", name="t"),
+    )
+    with server.connect("admin", options="-c role=none -c search_path=pg_catalog") as connection:
+        connection.execute(build_insert_statement(subject, SimpleNamespace(user="admin"), "proxy:5432"))
+        assert count_rows(connection, SQL("public.t"), "proxy:5432") == 1
+
+
+def test_the_application_cannot_replace_what_a_drill_uses(server):
+    for statement in drill_database.recreate_database("owner"):
+        server.admin(statement.as_string())
+    options = format_options(drill_database.superuser_login(CONTEXT).settings)
+    with (
+        server.connect("admin", DRILL_DATABASE, options=options) as admin,
+        server.connect("owner", DRILL_DATABASE) as owner,
+    ):
+        for statement in drill_database.recreate_table("owner"):
+            admin.execute(statement)
+        with pytest.raises(psycopg.errors.InsufficientPrivilege):
+            owner.execute("drop table written")
+        owner.execute(f"{owner_code.FUNCTION} create schema admin")
+        owner.execute("create view admin.written as select owner_code.report('view', 1) as client, 0 as n")
+        owner.execute(INSERT_SQL, (1, 2))
+        admin.execute(INSERT_SQL, (1, 3))
+        assert admin.execute(LAST_ROW_SQL, (1,)).fetchone() == (3,)
 
 
 def test_creating_an_extension(server):

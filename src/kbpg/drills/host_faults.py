@@ -80,7 +80,8 @@ POLL_INTERVAL = 0.1
 
 # One transaction of about 44 MB of WAL, which stays open until the server goes down
 _BULK_LOAD_SQL = """\
-create table kbpg_drill_load as select n, repeat('x', 100) as text from generate_series(1, 320000) as n;
+set search_path = pg_catalog;
+create table public.kbpg_drill_load as select n, repeat('x', 100) as text from generate_series(1, 320000) as n;
 select pg_sleep(120);
 """
 

@@ -12,9 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import psycopg
-from psycopg.sql import SQL, Identifier
 
-from kbpg.drills import host_faults
+from kbpg.drills import database, host_faults
 from kbpg.drills import undo as note
 from kbpg.drills.catalogue import RANDOM, all_drills, find_drill_by_name
 from kbpg.drills.model import Drill
@@ -42,7 +41,6 @@ from kbpg.errors import HostError, KbpgError, Unreachable, UsageError
 from kbpg.hosts import sql
 from kbpg.inventory.access_rules import application_needs_pooler
 from kbpg.inventory.model import Inventory
-from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.phases import Progress
 
 # --- Selecting drills, before any host is contacted ---
@@ -361,28 +359,17 @@ def _reopen_connections(ground: DrillCluster) -> None:
 
 
 def recreate_drill_database(ground: DrillCluster) -> None:
-    """Drop and recreate the drill database, owned by the application user. Raises `KbpgError`."""
-    name, owner = Identifier(DRILL_DATABASE), Identifier(ground.context.credentials.app_user)
-    drop = SQL("drop database if exists {} with (force)").format(name)
-    create = SQL("create database {} owner {}").format(name, owner)
-    leader = ground.current_primary()
-    ground.links.call_on_host(
-        leader, lambda host: sql.execute(host, ground.context.superuser_login(), drop, create)
-    )
+    """Raises `KbpgError`."""
+    statements = database.recreate_database(ground.context.credentials.app_user)
+    login = ground.context.superuser_login()
+    ground.links.call_on_host(ground.current_primary(), lambda host: sql.execute(host, login, *statements))
 
 
 def recreate_drill_table(ground: DrillCluster) -> None:
     """Create the empty table that clients write to. Raises `KbpgError`."""
-    table, user = Identifier(TABLE), Identifier(ground.context.credentials.app_user)
-    statements = (
-        SQL("drop table if exists {}").format(table),
-        SQL("create table {} (client int not null, n int not null)").format(table),
-        # Deliberately not unique, so that a duplicated row can be detected
-        SQL("create index on {} (client, n)").format(table),
-        SQL("grant select, insert on {} to {}").format(table, user),
-    )
-    login, leader = ground.context.superuser_login(DRILL_DATABASE), ground.current_primary()
-    ground.links.call_on_host(leader, lambda host: sql.execute(host, login, *statements))
+    statements = database.recreate_table(ground.context.credentials.app_user)
+    login = database.superuser_login(ground.context)
+    ground.links.call_on_host(ground.current_primary(), lambda host: sql.execute(host, login, *statements))
 
 
 def _connect_bypassing_proxies(
@@ -391,15 +378,13 @@ def _connect_bypassing_proxies(
     host = ground.links.connected_hosts.get(name)
     if host is None:
         raise Unreachable(name, "no connection")
-    return sql.connect(
-        host, ground.context.superuser_login(DRILL_DATABASE), seconds=OLD_PRIMARY_SESSION_TIMEOUT
-    )
+    return sql.connect(host, database.superuser_login(ground.context), seconds=OLD_PRIMARY_SESSION_TIMEOUT)
 
 
 def read_stored_rows(ground: DrillCluster) -> list[StoredRow]:
     """Return the clients' rows on the current primary. Raises `KbpgError`."""
-    query = f"select client, n, count(*) from {TABLE} group by client, n"  # noqa: S608 (a constant)
-    login = ground.context.superuser_login(DRILL_DATABASE)
+    query = f"select client, n, count(*) from public.{TABLE} group by client, n"  # noqa: S608 (a constant)
+    login = database.superuser_login(ground.context)
     try:
         leader = ground.current_primary()
         with sql.connect(ground.links.connected_hosts[leader], login, seconds=COUNT_TIMEOUT) as connection:

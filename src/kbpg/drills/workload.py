@@ -91,12 +91,12 @@ RETRY_INTERVAL = 0.1
 SYNC_WAIT_CANCELLED_WARNING = "canceling wait for synchronous replication"
 """The server's warning (SQLSTATE 01000) that a commit may exist only on the primary."""
 INSERT_SQL = (
-    f"insert into {TABLE} (client, n) values (%s, %s)"  # noqa: S608 (a constant)
+    f"insert into public.{TABLE} (client, n) values (%s, %s)"  # noqa: S608 (a constant)
     " returning extract(epoch from clock_timestamp())::float8,"
     " ('x' || left(pg_walfile_name(pg_current_wal_insert_lsn()), 8))::bit(32)::int"
 )
 """Returns the server's time and its timeline, which is the start of the current WAL file's name."""
-LAST_ROW_SQL = f"select max(n) from {TABLE} where client = %s"  # noqa: S608
+LAST_ROW_SQL = f"select max(n) from public.{TABLE} where client = %s"  # noqa: S608
 
 
 class Client(threading.Thread):

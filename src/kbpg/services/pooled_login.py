@@ -8,11 +8,12 @@ from kbpg.hosts.sql import Login
 
 
 def pooled_login(context: Context) -> Login:
-    """Return the application's login, or the superuser's if the application's password is unknown."""
-    inventory, credentials = context.inventory, context.credentials
-    port = inventory.ports.pgbouncer
+    """Return the application's login, or the superuser's if the application's password is unknown.
+
+    That stays out of the application's database, whose search_path it could not override through PgBouncer.
+    """
+    credentials = context.credentials
+    port = context.inventory.ports.pgbouncer
     if is_verifier(credentials.app_password):
-        return context.make_login(
-            credentials.superuser, "superuser_password", inventory.cluster.database, port
-        )
+        return context.make_login(credentials.superuser, "superuser_password", "postgres", port)
     return context.application_login(port)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from kbpg.credentials.scram import is_verifier
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import CLUSTER, Placed, Resource, Stage, State, on_each
@@ -33,7 +34,6 @@ from kbpg.resources.roles import (
     SessionDefaults,
     role_settings,
 )
-from kbpg.services.pooled_login import pooled_login
 from kbpg.services.sql_facts import RowsFact
 from kbpg.steps.hooks import InstallHooks
 from kbpg.steps.s04_pgbouncer import userlist_stage
@@ -189,10 +189,7 @@ def stages(context: Context) -> Sequence[Stage]:
             "every node",
             tuple(Placed(name, pgvector_version_probe(context, name)) for name in context.topology.current),
         ),
-        Stage(
-            "vector query",
-            tuple(Placed(name, vector_query_probe(context, name)) for name in context.proxy_names),
-        ),
+        _vector_query_stage(context),
     )
 
 
@@ -216,9 +213,15 @@ def pgvector_version_probe(context: Context, host: str) -> Probe:
     return Probe(f"vector {version} here", wanted, read_state, [(host, fact)], deadline=REPLAY_DEADLINE)
 
 
+def _vector_query_stage(context: Context) -> Stage:
+    """It needs the application's password."""
+    proxies = [] if is_verifier(context.credentials.app_password) else context.proxy_names
+    return Stage("vector query", tuple(Placed(name, vector_query_probe(context, name)) for name in proxies))
+
+
 def vector_query_probe(context: Context, proxy: str) -> Probe:
     """Return the probe that the application can compute a vector distance through this proxy's PgBouncer."""
-    login = pooled_login(context)
+    login = context.application_login(context.inventory.ports.pgbouncer)
     fact = RowsFact(login, "vector", VECTOR_DISTANCE_QUERY, pooled=True, live=True)
 
     def read_state(facts: Facts) -> State:

@@ -111,3 +111,10 @@ def explained(lab, roles, addresses):
         for each in explain(inventory, name, database, address)
         if each.decision.method
     }
+
+
+def test_validate_tests_the_ports_that_reject_the_application(cluster):
+    network = f"{cluster.addresses[cluster.proxies[0]].rpartition('.')[0]}.0/24"
+    cluster.edit(roles=[{"name": "kb_app", "access": {"networks": [network]}}])
+    run(cluster, "apply-all", "--yes")
+    assert "kb_app is refused, as set by its access rule" in str(cluster.json("validate")["checks"])

@@ -16,7 +16,7 @@ from kbpg.backup.services.backup_state import BackupStateFact
 from kbpg.backup.services.restore_state import Cutover, pending_restore
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.switchover import switchover
-from kbpg.drills import host_faults
+from kbpg.drills import database, host_faults
 from kbpg.drills.observer import DrillCluster, RunningDrill
 from kbpg.drills.undo import DrillPhase
 from kbpg.drills.workload import TABLE, AccessPath, Attempt, AttemptOutcome
@@ -25,7 +25,6 @@ from kbpg.errors import HostError, KbpgError, Refused
 from kbpg.health.diagnose import diagnose_cluster
 from kbpg.hosts import sql
 from kbpg.inventory.model import Inventory
-from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.phases import Progress
 from kbpg.services.layout import PGBACKREST
 from kbpg.wait import Poll
@@ -199,7 +198,7 @@ def _read_timeline_and_rows(ground: DrillCluster, name: str) -> tuple[int, set[t
     """Return a node's current timeline and the drill's rows on it. Raises `KbpgError`."""
     timeline = "('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int"
     (number,) = _query_drill_database(ground, name, f"select {timeline}")[0]
-    rows = _query_drill_database(ground, name, f"select client, n from {TABLE}")  # noqa: S608
+    rows = _query_drill_database(ground, name, f"select client, n from public.{TABLE}")  # noqa: S608
     return int(number), {(row[0], row[1]) for row in rows}
 
 
@@ -207,7 +206,7 @@ def _query_drill_database(ground: DrillCluster, name: str, query: str) -> list[t
     """Run a query in the drill database on a node. Raises `HostError`."""
     try:
         with sql.connect(
-            ground.links.connected_hosts[name], ground.context.superuser_login(DRILL_DATABASE)
+            ground.links.connected_hosts[name], database.superuser_login(ground.context)
         ) as connection:
             return connection.execute(query.encode()).fetchall()
     except (OSError, psycopg.Error) as error:

@@ -7,6 +7,7 @@ from typing import Any
 import psycopg
 from psycopg.sql import SQL, Composed, Identifier
 
+from kbpg.drills import database
 from kbpg.drills.observer import DrillCluster
 from kbpg.drills.workloads.catalogue import DIRECT_CONNECTIONS, REPORT_ROWS, REPORT_TABLE, WAL_PER_MINUTE
 from kbpg.drills.workloads.clients import numbered_rows
@@ -14,7 +15,6 @@ from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.hosts import sql
 from kbpg.hosts.host import Writer
 from kbpg.inventory.model import Inventory
-from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.meter import format_bytes
 from kbpg.services.layout import host_paths, repository_path
 from kbpg.services.machine import DiskFact
@@ -54,12 +54,14 @@ def require_disk_space(ground: DrillCluster, minutes: float) -> None:
 
 def create_objects(ground: DrillCluster) -> None:
     """Create pgvector and the report's table in the drill database, and wait until the replicas have them."""
-    table = Identifier(REPORT_TABLE)
+    table = Identifier("public", REPORT_TABLE)
+    user = Identifier(ground.context.credentials.app_user)
     _execute_on_primary(
         ground,
-        SQL("create extension vector"),
+        SQL("create extension vector schema public"),
         SQL("create table {} {}").format(table, numbered_rows(REPORT_ROWS)),
-        SQL("alter table {} owner to {}").format(table, Identifier(ground.context.credentials.app_user)),
+        SQL("alter table {} owner to {}").format(table, user),
+        SQL("grant all on schema public to {}").format(user),
     )
     _await_replay(ground)
 
@@ -67,7 +69,7 @@ def create_objects(ground: DrillCluster) -> None:
 def drop_objects(ground: DrillCluster) -> None:
     """Undo `create_objects`, and wait until the replicas have caught up."""
     _execute_on_primary(
-        ground, SQL("drop extension vector"), SQL("drop table {}").format(Identifier(REPORT_TABLE))
+        ground, SQL("drop extension vector"), SQL("drop table {}").format(Identifier("public", REPORT_TABLE))
     )
     _await_replay(ground)
 
@@ -93,7 +95,7 @@ def _await_replay(ground: DrillCluster) -> None:
 
 
 def _execute_on_primary(ground: DrillCluster, *statements: SQL | Composed) -> None:
-    login = ground.context.superuser_login(DRILL_DATABASE)
+    login = database.superuser_login(ground.context)
     ground.links.call_on_host(ground.current_primary(), lambda host: sql.execute(host, login, *statements))
 
 

@@ -166,6 +166,8 @@ def _parse_error_response(payload: bytes) -> str:
 # --- Authentication ---
 
 
+LOGIN_QUERY = sql.PROBE_MARK + "select current_user, pg_catalog.pg_is_in_recovery()"
+"""The superuser also runs it, with the search_path that the database's owner has chosen."""
 WEAK_AUTH_METHODS = frozenset({"trust", "password", "md5", "ident", "pam", "ldap", "radius"})
 """pg_hba.conf methods that need no password, or send one that can be read or replayed."""
 
@@ -214,7 +216,7 @@ def _log_in_through_proxies(
 
     def query_user_and_recovery_state(proxy: str) -> tuple[str, bool]:
         with sql.connect(subject.hosts[proxy], login, pooled=True) as connection:
-            who, replica = sql.fetch_rows(connection, "select current_user::text, pg_is_in_recovery()")[0]
+            who, replica = sql.fetch_rows(connection, LOGIN_QUERY)[0]
         return str(who), bool(replica)
 
     return subject.try_on_hosts(subject.context.proxy_names, query_user_and_recovery_state)
@@ -483,7 +485,9 @@ def _measure_query_cancellation(
 def _run_pg_sleep_until_cancelled(connection: psycopg.Connection[Any], mark: str) -> float:
     """Run pg_sleep and return the time at which it was cancelled. Raises `AttemptFailed` if it was not."""
     try:
-        connection.execute(f"{sql.PROBE_MARK}select pg_sleep({QUERY_SLEEP_SECONDS}) /* {mark} */".encode())
+        connection.execute(
+            f"{sql.PROBE_MARK}select pg_catalog.pg_sleep({QUERY_SLEEP_SECONDS}) /* {mark} */".encode()
+        )
     except psycopg.errors.QueryCanceled:
         return time.monotonic()
     raise AttemptFailed(f"the query was not cancelled within {QUERY_SLEEP_SECONDS} s")

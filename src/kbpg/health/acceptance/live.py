@@ -10,6 +10,7 @@ from typing import Any
 import psycopg
 from psycopg.sql import SQL, Composable, Identifier, Literal
 
+from kbpg.agent.as_owner import as_owner
 from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
 from kbpg.health.acceptance.check import (
     NO_REPLICA,
@@ -23,6 +24,7 @@ from kbpg.health.acceptance.trial_table import VECTOR_DIMENSIONS
 from kbpg.hosts import sql
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import read_only_database_name
+from kbpg.services.templates import sql_identifier, sql_literal
 from kbpg.wait import Poll
 
 # --- Writes, replication and vector search ---
@@ -45,18 +47,16 @@ select 'vector', array_agg(random())::{vector}({dimensions})
 def check_write(subject: AcceptanceSubject, port: int) -> CheckVerdict:
     """Check that a row can be written and read back through this port of every proxy."""
     subject.trial.ensure_created()
+    login = subject.login_for_port(port)
 
     def write_and_read_back(proxy: str) -> float:
         through = f"{proxy}:{port}"
-        with sql.connect(subject.hosts[proxy], subject.login_for_port(port), pooled=True) as connection:
+        with _connect(subject, proxy, login) as connection:
             started = time.monotonic()
-            connection.execute(build_insert_statement(subject, through))
+            connection.execute(build_insert_statement(subject, login, through))
             took = time.monotonic() - started
-            query = SQL("select count(*) from {} where through = {}").format(
-                subject.trial.qualified_name, Literal(through)
-            )
-            row = connection.execute(query).fetchone()
-        if row is None or row[0] != 1:
+            count = count_rows(connection, subject.trial.qualified_name, through)
+        if count != 1:
             raise AttemptFailed("could not read back the inserted row")
         return 1000 * took
 
@@ -77,8 +77,22 @@ def check_direct_write(subject: AcceptanceSubject) -> CheckVerdict:
     return check_write(subject, subject.context.inventory.ports.primary)
 
 
-def build_insert_statement(subject: AcceptanceSubject, through: str) -> Any:
-    return SQL("insert into {} (through) values ({})").format(subject.trial.qualified_name, Literal(through))
+def _connect(
+    subject: AcceptanceSubject, proxy: str, login: Login
+) -> contextlib.AbstractContextManager[psycopg.Connection[Any]]:
+    """The application gets its own settings. Where the superuser stands in for it, that gets safe ones."""
+    is_application = login.user == subject.context.credentials.app_user
+    return sql.connect(subject.hosts[proxy], login, pooled=is_application, catalog=not is_application)
+
+
+def build_insert_statement(subject: AcceptanceSubject, login: Login, through: str) -> bytes:
+    """The superuser inserts as the table's owner, who may have added a trigger."""
+    owner = subject.context.credentials.app_user
+    table = ".".join(map(sql_identifier, (subject.trial.schema, subject.trial.name)))
+    statement = f"insert into {table} (through) values ({sql_literal(through)})"  # noqa: S608 (quoted)
+    if login.user != owner:
+        statement = as_owner(sql_identifier(owner), f"as {sql_literal(statement)}")
+    return statement.encode()
 
 
 def check_writes_replicated(subject: AcceptanceSubject) -> CheckVerdict:
@@ -116,12 +130,10 @@ def _measure_replication_delay(
     login = subject.login_for_port(subject.context.inventory.ports.postgresql, admin=True)
     proxy = subject.first_connected_proxy
     with contextlib.ExitStack() as stack:
-        writer = stack.enter_context(
-            sql.connect(subject.hosts[proxy], subject.login_for_port(port), pooled=True)
-        )
+        writer = stack.enter_context(_connect(subject, proxy, subject.login_for_port(port)))
         readers = {n: stack.enter_context(sql.connect(subject.hosts[n], login)) for n in replicas}
         trips = {name: _measure_round_trip_ms(connection) for name, connection in readers.items()}
-        writer.execute(build_insert_statement(subject, through))
+        writer.execute(build_insert_statement(subject, subject.login_for_port(port), through))
         acknowledged = time.monotonic()
 
         def wait_for_row(name: str) -> tuple[float, float]:
@@ -135,7 +147,7 @@ def _measure_replication_delay(
 
 
 def count_rows(connection: psycopg.Connection[Any], table: Composable, through: str) -> int:
-    """For a superuser. Unlike SELECT, COPY runs no code that the table's owner has put in its place."""
+    """Unlike SELECT, COPY runs no code that the table's owner has put in its place."""
     with connection.cursor().copy(SQL("copy {} (through) to stdout").format(table)) as output:
         return list(output.rows()).count((through,))
 
@@ -271,7 +283,7 @@ def check_read_only_endpoint(subject: AcceptanceSubject, login: Login, way: str)
     subject.trial.ensure_created()
 
     def try_write_on_replica(proxy: str) -> str:
-        with sql.connect(subject.hosts[proxy], login, pooled=True) as connection:
+        with _connect(subject, proxy, login) as connection:
             replica, address = sql.fetch_rows(
                 connection, "select pg_is_in_recovery(), host(inet_server_addr())"
             )[0]
@@ -279,7 +291,7 @@ def check_read_only_endpoint(subject: AcceptanceSubject, login: Login, way: str)
             if not replica:
                 raise AttemptFailed(f"routes to {host}, which is not a replica")
             try:
-                connection.execute(build_insert_statement(subject, "read-only"))
+                connection.execute(build_insert_statement(subject, login, "read-only"))
             except psycopg.errors.ReadOnlySqlTransaction as error:
                 return (
                     f"reads from {host}; a write is refused ({error.sqlstate}: {error.diag.message_primary})"
