@@ -63,6 +63,10 @@ def uri(
     ] = None,
     form: FormatOption = "libpq",
     fast_detection: FastDetectionOption = False,
+    secret: Annotated[
+        str | None,
+        typer.Option("--secret", metavar="NAME", help="As a Kubernetes Secret, with its parts and the CA."),
+    ] = None,
 ) -> None:
     """Print a connection string.
 
@@ -71,6 +75,7 @@ def uri(
     from kbpg.credentials.model import role_password_name
     from kbpg.inventory.access_rules import access_of, default_database
     from kbpg.services.connection_strings import FORMATS, Endpoint, UriKind
+    from kbpg.services.kubernetes_secret import format_secret
     from kbpg.session import read_context
 
     if direct and (pooled or read_only):
@@ -112,7 +117,7 @@ def uri(
         show_password=show_password,
         fast_detection=fast_detection,
     )
-    text = FORMATS[form].write(endpoint)
+    text = FORMATS[form].write(endpoint) if secret is None else format_secret(endpoint, secret, form)
     if ctx.obj.json:
         text = json.dumps({"kind": kind.value, "uri": text, "format": form})
     if show_password and context.credentials.previous:
