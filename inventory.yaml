@@ -343,6 +343,8 @@ build:
   #wheels: null
   # Additional Debian packages for the Patroni image, such as [pgbackrest]; pin a version with =.
   #packages: []
+  # Additional signed apt sources for packages and extensions (docs/extensions.md).
+  #apt_sources: []
   # Which of kbpg's patches Patroni gets (docs/patroni.md):
   #   auto   only those that this inventory needs: none with consensus: etcd and failover: fast
   #   true   all of them, which saves about a second in a failover; the default if this key is omitted

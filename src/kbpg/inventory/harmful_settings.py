@@ -10,6 +10,7 @@ from kbpg.inventory.model import Inventory
 from kbpg.inventory.parameter_effects import Sessions, find_consequence
 
 CLUSTER_WIDE = "postgresql.parameters"
+_PG_SEARCH = "an index of pg_search's Community edition stops every replica (docs/extensions.md#pg_search)"
 
 
 @dataclass(frozen=True)
@@ -48,4 +49,7 @@ def find_harmful_settings(inventory: Inventory) -> list[HarmfulSetting]:
 
 def harmful_settings_warning(inventory: Inventory) -> KbpgError | None:
     lines = [str(each) for each in find_harmful_settings(inventory)]
+    for database in inventory.databases:
+        if "pg_search" in database.extensions:
+            lines.append(f"databases[{database.name}].extensions: {_PG_SEARCH}")
     return KbpgError("these settings impair functions of kbpg", detail=lines) if lines else None

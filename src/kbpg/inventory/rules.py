@@ -508,6 +508,11 @@ def check_database_owners_and_duplicates(inventory: Inventory) -> Iterator[Viola
                 )
 
 
+@rule("build.apt_sources")
+def check_apt_sources(inventory: Inventory) -> Iterator[Violation]:
+    yield from _find_duplicates(("build", "apt_sources"), (each.name for each in inventory.build.apt_sources))
+
+
 @rule("databases", "postgresql.extension_packages")
 def check_extensions(inventory: Inventory) -> Iterator[Violation]:
     packaged = (each.name for each in inventory.postgresql.extension_packages)

@@ -9,6 +9,7 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import AfterValidator, Field, PlainValidator, WithJsonSchema
 
+from kbpg.inventory.apt_sources import AptSource
 from kbpg.inventory.build_args import secret_args
 from kbpg.inventory.document import (
     SIZE_UNITS,
@@ -130,6 +131,9 @@ class Build(Section):
     packages: Annotated[tuple[PackageName, ...], Field(strict=False)] = Field(
         (),
         description="additional Debian packages for the Patroni image, such as [pgbackrest]; pin a version with =",
+    )
+    apt_sources: Annotated[tuple[AptSource, ...], Field(strict=False), EmptyList] = Field(
+        (), description="additional sources for packages and postgresql.extension_packages"
     )
     patch_patroni: BooleanOrAuto = Field(
         True,

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
+from kbpg.credentials.apt_keys import read_apt_key
 from kbpg.credentials.certificate_store import normalize_pem
 from kbpg.engine.context import Context
 from kbpg.errors import CredentialsError
@@ -100,6 +101,11 @@ def _patches_used_by(inventory: Inventory, dockerfile: str) -> Mapping[str, byte
     return patch_files(inventory) if "COPY patches/" in dockerfile else {}
 
 
+def _apt_keys_used_by(inventory: Inventory, dockerfile: str) -> Mapping[str, bytes]:
+    sources = inventory.build.apt_sources if "COPY apt-keys/" in dockerfile else ()
+    return {f"apt-keys/kbpg-{source.name}.gpg": read_apt_key(inventory, source) for source in sources}
+
+
 def image_inputs_digest(inventory: Inventory, template: str) -> str:
     """Return the digest that identifies an image by its contents, wherever it was built.
 
@@ -114,12 +120,14 @@ def image_inputs_digest(inventory: Inventory, template: str) -> str:
     # Exclude the image that only downloads PgBouncer: a new PostgreSQL or pgvector must not replace the proxies
     code = [line for line in code if not line.endswith(" AS download")]
     diffs = [patch.decode().partition("\n--- ")[2] for patch in _patches_used_by(inventory, text).values()]
-    return hashlib.sha256(json.dumps([template, code, diffs, dict(build.args)]).encode()).hexdigest()
+    keys = [key.hex() for key in _apt_keys_used_by(inventory, text).values()]
+    return hashlib.sha256(json.dumps([template, code, diffs, dict(build.args), *keys]).encode()).hexdigest()
 
 
 def _build_context_files(inventory: Inventory, dockerfile: str) -> Mapping[str, bytes]:
-    """Return the build context: the Dockerfile, patches, the builder's CA bundle and its wheelhouse."""
+    """Return the build context: the Dockerfile, patches, apt keys, the builder's CA bundle and its wheelhouse."""
     files = {"Dockerfile": dockerfile.encode(), **_patches_used_by(inventory, dockerfile)}
+    files |= _apt_keys_used_by(inventory, dockerfile)
     if f"COPY {NODE_ZIP}" in dockerfile:
         files[NODE_ZIP] = node_zip()  # only for a check, so it is neither in the image nor in its digest
     if inventory.ca_bundle_path:

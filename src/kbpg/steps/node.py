@@ -14,6 +14,7 @@ from functools import partial
 
 from kbpg.cluster.patroni_change import PatroniUnauthorized, request_patroni_change
 from kbpg.cluster.restart import restart_primary_in_place
+from kbpg.credentials.apt_keys import apt_key_copies
 from kbpg.credentials.certificate_store import CA_FILE, LeafCertificate
 from kbpg.credentials.certificates import common_name, load_user_leaf, parse_certificates
 from kbpg.engine.context import Context
@@ -314,6 +315,7 @@ def _config_file_contents(context: Context, host: Host) -> dict[str, bytes]:
     """Return what Patroni reads at every reload, by file name."""
     return {
         **_ldap_file_contents(context),
+        **apt_key_copies(context.inventory),
         "patroni.yml": render_patroni_config(context, host).encode(),
         SECRETS_FILE: render_patroni_secrets(context, host).encode(),
         NODE_ZIP: node_zip(),

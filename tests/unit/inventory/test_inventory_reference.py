@@ -40,6 +40,7 @@ def keys(model: type[Section], prefix: str = "") -> set[str]:
             "roles",
             "repositories",
             "extension_packages",
+            "apt_sources",
             "external_etcd",
             "log_shipping",
             "ldap",

@@ -27,7 +27,7 @@ site.name ssh.user ssh.jump ssh.jump_fingerprint build.args build.network build.
 build.images.python build.images.pgvector build.images.debian prepare.allowed_clients db.name db.address
 db.ssh.host db.ssh.user db.ssh.jump db.ssh.jump_fingerprint db.ssh.fingerprint db.zone db.parameters
 proxies.name proxies.address proxies.ssh.host proxies.ssh.user proxies.ssh.jump proxies.ssh.jump_fingerprint
-proxies.ssh.fingerprint proxies.zone
+proxies.ssh.fingerprint proxies.zone build.apt_sources.name build.apt_sources.deb
 """
 
 

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from kbpg.credentials.apt_keys import apt_key_file_name
 from kbpg.errors import KbpgError
 from kbpg.inventory.document import Loc, Node, parse_yaml, validate_host_name
 from kbpg.inventory.edit import replace_scalars, set_value
@@ -132,6 +133,9 @@ class _Site:
         if loc[0] == "backup":
             kind = str(root.nearest((*loc[:-1], "type")).value).lower()
             return credentials / Path(repository_file_name(kind, str(loc[-1]))).name
+        if loc[:2] == ("build", "apt_sources"):
+            name = str(root.nearest((*loc[:-1], "name")).value)
+            return credentials / apt_key_file_name(Path(name).name)
         if loc in _SITE_FILE_NAMES:
             prefix = f"{self.path.parent.name}-" if self.peer_path and file == self.path else ""
             return credentials / f"{prefix}{_SITE_FILE_NAMES[loc]}"

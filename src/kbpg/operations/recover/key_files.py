@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from kbpg.credentials.apt_keys import apt_key_file_name
 from kbpg.credentials.certificate_store import (
     CA_FILE,
     FORMER_CA_FILE,
@@ -82,6 +83,8 @@ def _named_files(inventory: Inventory) -> Iterator[_Copy]:
                 yield _Copy(
                     resolve(name), f"{paths.backup_config_dir}/{repository_file_name(repository.type, key)}"
                 )
+    for source in inventory.build.apt_sources:
+        yield _Copy(resolve(source.key), f"{paths.patroni_dir}/{apt_key_file_name(source.name)}")
     if ldap := inventory.access.ldap:
         yield _Copy(resolve(ldap.ca_file), f"{paths.patroni_dir}/{LDAP_CA}")
     if inventory.monitoring and inventory.monitoring.receivers:
