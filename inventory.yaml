@@ -291,6 +291,8 @@ monitoring:
   #keep: 15d
   # File that defines the alert receivers (e-mail, webhook, Slack and others); null: alerts are only displayed.
   #receivers: null
+  # File with a URL that is called every minute while alerts can be delivered, as Healthchecks offers; null: none.
+  #heartbeat: null
   # Interval between the health checks of kbpg monitoring watch.
   #check_every: 5m
 

@@ -44,7 +44,7 @@ AFTER_REMOVAL = (
     "revoke their SSH access to the hosts",
     "kbpg credentials rotate all",
     "kbpg credentials replace-ca",
-    "replace any keys and tokens for backup storage, an external etcd and alert receivers",
+    "replace any keys and tokens for backup storage, an external etcd, alert receivers and the heartbeat",
     f"revoke their access to any backup repository: {BACKUP_KEY} cannot be rotated",
 )
 

@@ -133,7 +133,9 @@ class CredentialsDirectory:
         names = [each.key for each in inventory.backup.repositories] if inventory.backup else []
         names += [inventory.external_etcd.key] if inventory.external_etcd else []
         names += [inventory.log_shipping.key] if inventory.log_shipping else []
-        names += [inventory.monitoring.receivers] if inventory.monitoring else []
+        names += (
+            [inventory.monitoring.receivers, inventory.monitoring.heartbeat] if inventory.monitoring else []
+        )
         files = [inventory.resolve_path(name) for name in names if name]
         if inventory.user_certificates_path:
             files += inventory.user_certificates_path.glob("*.key")

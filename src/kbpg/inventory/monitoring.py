@@ -35,6 +35,11 @@ class Monitoring(Section):
         description="file on the controller that defines the alert receivers, in Alertmanager's syntax "
         "(null: alerts are displayed but not sent)",
     )
+    heartbeat: LocalPath | None = Field(
+        None,
+        description="file on the controller with a URL that is called every minute while alerts can be delivered "
+        "(null: none)",
+    )
     check_every: Duration = Field(
         300, ge=60, le=DAY, description="seconds between the health checks of kbpg monitoring watch"
     )

@@ -813,6 +813,10 @@ def check_monitoring(inventory: Inventory) -> Iterator[Violation]:
             ("monitoring", "receivers"),
             "alerts cannot be sent without monitoring.server: set it to a proxy",
         )
+    if section.heartbeat and "://" in section.heartbeat:
+        yield ("monitoring", "heartbeat"), "the URL is a secret: put it in a file, and name that file here"
+    elif section.heartbeat and not section.receivers:
+        yield ("monitoring", "heartbeat"), "requires monitoring.receivers, without which no alert is sent"
 
 
 # --- PgBouncer processes ---

@@ -55,6 +55,13 @@ def find_mismatches(own: Inventory, peer: Inventory) -> Violations:
         if value != theirs[key]:
             yield tuple(key.split(".")), f"must be the same as in {peer.path}"
     yield from check_windows_of_sites(own, peer)
+    if _heartbeat_file(own) and _heartbeat_file(own) == _heartbeat_file(peer):
+        yield ("monitoring", "heartbeat"), f"is also used by {peer.path}: each site needs its own URL"
+
+
+def _heartbeat_file(inventory: Inventory) -> str | None:
+    name = inventory.monitoring.heartbeat if inventory.monitoring else None
+    return os.path.realpath(inventory.resolve_path(name)) if name else None
 
 
 def describe_differences(inventory: Inventory) -> list[str]:

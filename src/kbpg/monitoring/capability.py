@@ -9,7 +9,7 @@ MONITORING = Capability(
         CommandEntry(
             "monitoring",
             "kbpg.monitoring.cli.monitoring",
-            "export health checks as metrics; Prometheus files",
+            "health checks as metrics; test alert; Prometheus files",
             before="validate",
         ),
     ),

@@ -171,6 +171,7 @@ class Pull:
         """The other site may have key files of its own. Where they do not exist, it gets this site's."""
         root = parse_yaml(text)[0]
         own = self._own_paths(file)
+        own.pop("monitoring.heartbeat", None)  # each site needs its own
         values = {
             loc: own.get(labelled_key(root, loc), None if loc in PERSONAL_KEYS else recorded)
             for loc, recorded in local_paths(root).items()

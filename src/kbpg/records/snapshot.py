@@ -35,7 +35,7 @@ _CONTROLLER_ONLY = re.compile(
 )
 _FILE_LOCATION = re.compile(
     r"site\.(peer|shared)|backup\.repositories\[.*\]\.(key|ca)|tls\.certificates|access\.ldap\.ca_file"
-    r"|monitoring\.receivers|(external_etcd|log_shipping)\.(ca|certificate|key)|build\.apt_sources\[.*\]\.key"
+    r"|monitoring\.(receivers|heartbeat)|(external_etcd|log_shipping)\.(ca|certificate|key)|build\.apt_sources\[.*\]\.key"
 )
 _USERINFO = re.compile(r"[^\s/@\"']+:[^\s/@]+@(?!sha256:)|(?<=://)[^\s/@]+@")
 _SECRET_NAME = re.compile(r"(?i)pass|secret|token|[._]key\b|auth|conninfo|_command|power_o")

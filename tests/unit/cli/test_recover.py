@@ -31,6 +31,7 @@ from kbpg.errors import Unreachable
 from kbpg.hosts.host import Output
 from kbpg.inventory.load import load
 from kbpg.monitoring.services.alertmanager import render_alertmanager_config
+from kbpg.monitoring.services.heartbeat import read_url
 from kbpg.secret import Secret
 from kbpg.services.files import FileFact
 from kbpg.services.running_config import PatroniInUseFact, PoolerInUseFact
@@ -52,7 +53,7 @@ backup:
 SITE = """\
 site: {{name: {name}, peer: ../{peer}.d/inventory.yaml, shared: ../common.yaml}}
 ssh: {{key: /nowhere/id}}
-monitoring: {{server: {name}-proxy, receivers: ../receivers.yaml}}
+monitoring: {{server: {name}-proxy, receivers: ../receivers.yaml, heartbeat: {heartbeat}}}
 db: [{{name: {name}-db, address: 192.0.2.{number}}}]
 proxies: [{{name: {name}-proxy, address: 192.0.2.1{number}}}]
 """
@@ -80,6 +81,9 @@ def configuration(context):
         ),
         "pgbouncer/userlist.txt": f'"pgbouncer_auth" "{secrets.pgbouncer_password.reveal()}"\n',
         "monitoring/alertmanager/etc/alertmanager.yml": render_alertmanager_config(context),
+        "monitoring/alertmanager/etc/heartbeat.url": read_url(
+            inventory.resolve_path(inventory.monitoring.heartbeat)
+        ),
     }
     for files, host, service in ((on_db, db, "patroni"), (on_proxy, proxy, "pgbouncer")):
         leaf = context.pki.hosts[host.name]
@@ -130,8 +134,9 @@ class Disaster:
             (self.old / name).write_text(text)
         for number, (name, peer) in enumerate(("ab", "ba"), 1):
             (self.old / f"{name}.d").mkdir()
+            (self.old / f"{name}.d/url").write_text(f"https://{name}/{PASSWORD}")
             (self.old / f"{name}.d/inventory.yaml").write_text(
-                SITE.format(name=name, peer=peer, number=number)
+                SITE.format(name=name, peer=peer, number=number, heartbeat="url" if name == "b" else "null")
             )
         inventory = load(self.old / "b.d/inventory.yaml")
         write(pki_for_inventory(inventory), StoredCertificates(inventory.pki_path))
@@ -250,6 +255,7 @@ def test_what_is_missing_is_named_and_a_second_run_replaces_nothing(disaster):
     assert missing == {
         *passwords,
         "credentials/b-receivers.yaml",
+        "credentials/b-heartbeat.url",
         "the trusted and the revoked client certificates",
     }
     assert not any(name in Path("credentials/postgres.env").read_text() for name in passwords)
@@ -297,6 +303,16 @@ def test_only_rendering_needs_the_peer_and_the_remedy_restores_it(disaster, peer
     disaster.kbpg(remedy)
     assert configuration(context_of("inventory.yaml")) == disaster.installed
     disaster.kbpg("apply-all")
+
+
+def test_a_restored_peer_does_not_get_this_sites_heartbeat(disaster):
+    os.chdir(disaster.old)
+    peer = Path("a.d/inventory.yaml")
+    peer.write_text(peer.read_text().replace("heartbeat: null", "heartbeat: url"))
+    disaster.kbpg("-i b.d/inventory.yaml apply-all")
+    shutil.rmtree("a.d")
+    disaster.kbpg("-i b.d/inventory.yaml inventory pull")
+    assert load(peer).monitoring.heartbeat == "url"
 
 
 def test_differences_are_reported_before_they_matter(disaster):

@@ -326,18 +326,21 @@ def test_set_and_unset_repair_a_file_that_is_invalid(team):
 
 def test_files_that_the_inventory_names_are_encrypted(kbpg, keys):
     from kbpg.monitoring.services.alertmanager import _load_receivers_file
+    from kbpg.monitoring.services.heartbeat import read_url
 
     (DIRECTORY / "pki").rename(DIRECTORY / "own")
     (receivers := DIRECTORY / "receivers.yaml").write_text("receivers: [{name: PASS=}]\n")
+    (url := DIRECTORY / "heartbeat.url").write_text("https://h/PASS=")
     Path("inventory.yaml").write_text(
         f"{INVENTORY}tls: {{mode: require, certificates: credentials/own}}\n"
-        f"monitoring: {{server: p, receivers: {receivers}}}\n"
+        f"monitoring: {{server: p, receivers: {receivers}, heartbeat: {url}}}\n"
     )
     before = context().pki
     kbpg("encrypt", keys / "alice.pub")
     assert not plaintext()
     assert context().pki == before
     assert _load_receivers_file(receivers)
+    assert read_url(url) == b"https://h/PASS=\n"
 
 
 def test_a_repository_key_is_encrypted(kbpg, keys):

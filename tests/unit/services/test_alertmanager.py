@@ -95,6 +95,7 @@ def test_user_inhibit_rules_are_appended_to_kbpgs(tmp_path: Path) -> None:
             ':2: "templates" is not supported: expected one of receivers, route',
         ),
         ("receivers: [{name: a}]\nroute: a\n", ":2: route: expected a mapping"),
+        ("receivers: [{name: a}]\nroute: {routes: a}\n", ":2: routes: expected a list"),
         ("receivers: [{name: a}]\nreceivers: [{name: b}]\n", ":2: duplicate key, first given in line 1"),
         ("receivers:\n\t- name: a\n", ":2: line is indented with a tab"),
         (b"receivers: [{name: \xff}]\n", ":1: invalid UTF-8"),

@@ -203,3 +203,19 @@ def test_reload_signals_the_containers_process() -> None:
         timeout=HANG_TIMEOUT,
     )
     assert done.stdout == "heard\n"
+
+
+def test_the_heartbeat_url_is_private_and_is_removed_with_its_key(scenario: Scenario, tmp_path: Path) -> None:
+    host = scenario.hosts["px-1"]
+    path = f"{BASE}/alertmanager/etc/heartbeat.url"
+    (url := tmp_path / "url").write_text("https://h/PING\r\n")
+    scenario.context = context(
+        f"monitoring: {{server: px-1, receivers: {scenario.receivers}, heartbeat: {url}}}\n"
+    )
+    scenario.apply()
+    assert (host.files[path].content, host.files[path].mode) == (b"https://h/PING\n", 0o600)
+    assert "PING" not in str([host.journal, host.containers, scenario.report.outcomes])
+    scenario.context = scenario.wanted("px-1")
+    scenario.apply()
+    assert path not in host.files
+    assert "PING" not in str(scenario.report.outcomes)

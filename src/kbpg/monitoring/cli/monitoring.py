@@ -1,16 +1,17 @@
-"""`kbpg monitoring`: export health checks as metrics periodically, and write Prometheus and Grafana files."""
+"""`kbpg monitoring`: export health checks as metrics periodically, test alerts, and write Prometheus files."""
 
 from __future__ import annotations
 
 import contextlib
 import json
+import re
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Any
@@ -22,6 +23,7 @@ from kbpg.cli.declarations import declares
 from kbpg.cli.diagnose import format_diagnosis_summary, open_session_and_diagnose
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_count
+from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.credentials.certificate_store import certificate_file_name
 from kbpg.drills.measurements import load_measurements_by_fault
 from kbpg.engine.options import Options
@@ -33,9 +35,10 @@ from kbpg.inventory.model import Inventory
 from kbpg.inventory.monitoring import Monitoring
 from kbpg.inventory.types import CA
 from kbpg.local import format_kbpg_command, parallel_map, replace_file
+from kbpg.monitoring.operations.alert_test import AlertTestResult, send_test_alert
 from kbpg.monitoring.report.metrics import metrics_from_diagnosis, render_metrics
 from kbpg.monitoring.services import dashboards, prometheus
-from kbpg.needs import NO_SESSION, READ_FOR_DIAGNOSIS
+from kbpg.needs import NO_SESSION, READ_FOR_DIAGNOSIS, Access, Needs
 from kbpg.prompts import SUDO_PASSWORD_VARIABLE, subprocess_environment
 from kbpg.report.files import prepare_report_directory
 from kbpg.secret import mask_json_strings
@@ -43,7 +46,8 @@ from kbpg.services.layout import host_paths
 from kbpg.session import Session, read_context
 from kbpg.wait import periodically
 
-app = command_group("Export health checks as metrics, and write Prometheus and Grafana configuration.")
+app = command_group("Export health checks as metrics, test alerts, and write Prometheus and Grafana files.")
+ALERT_TEST_NEEDS = Needs(Access.DIAGNOSE, secrets=frozenset())
 
 
 @app.command("watch")
@@ -76,6 +80,46 @@ def config(
     write_monitoring_config(ctx.obj, directory)
 
 
+@app.command("test-alert")
+@declares(ALERT_TEST_NEEDS)
+def alert_test(
+    ctx: typer.Context,
+    label: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--label", metavar="NAME=VALUE", help="Set a label, such as severity=warning; may be repeated."
+        ),
+    ] = None,
+    timeout: Annotated[
+        int,
+        typer.Option(
+            "--timeout", metavar="SECONDS", min=1, max=3600, help="How long to wait for the receivers."
+        ),
+    ] = 90,
+) -> None:
+    """Send a critical test alert through Alertmanager, and report whether each receiver accepted it.
+
+    Exit code 1 unless all the receivers that the route selects have accepted it.
+    """
+    options: Options = ctx.obj
+    labels = dict(map(_parse_label, label or ()))
+    monitoring = require_monitoring_config(load(options.inventory_path))
+    if not (monitoring.server and monitoring.receivers):
+        raise UsageError(
+            "kbpg sends no alerts for this cluster", hint="set monitoring.server and monitoring.receivers"
+        )
+    with (
+        Console.from_options(options) as console,
+        open_session_with_spinner(
+            options, console, "monitoring test-alert", ALERT_TEST_NEEDS, only=[monitoring.server]
+        ) as session,
+    ):
+        runtime = runtime_for_session(session, console).for_place(monitoring.server)
+        result = send_test_alert(runtime, labels, timeout)
+        console.report(asdict(result), _format_alert_test(result))
+    raise typer.Exit(Exit.OK if all(each.accepted for each in result.deliveries) else Exit.FAILED)
+
+
 def require_monitoring_config(inventory: Inventory) -> Monitoring:
     """Return the inventory's `monitoring:` section. Raises `UsageError` if there is none."""
     if inventory.monitoring is None:
@@ -84,6 +128,28 @@ def require_monitoring_config(inventory: Inventory) -> Monitoring:
             hint=f"add `monitoring: {{}}`, then run {format_kbpg_command(inventory.path, 'apply-all')}",
         )
     return inventory.monitoring
+
+
+# --- monitoring test-alert ---
+
+
+def _parse_label(text: str) -> tuple[str, str]:
+    found = re.fullmatch(r"([A-Za-z_][A-Za-z0-9_]*)=(.+)", text)
+    if not found:
+        raise UsageError(f"--label {text}: expected NAME=VALUE")
+    return found[1], found[2]
+
+
+def _format_alert_test(result: AlertTestResult) -> Iterator[Line]:
+    yield Line(" ".join(f"{name}={value}" for name, value in result.labels.items()), Style.QUIET)
+    for each in result.deliveries:
+        name = f"{each.receiver}/{each.integration}" if each.integration else each.receiver
+        if each.accepted:
+            yield Line(f"{name}: accepted", Style.GOOD)
+        else:
+            yield Line(f"{name}: failed: {each.error}", Style.BAD)
+    for name in result.not_routed:
+        yield Line(f"{name}: not tested: its route needs other labels; see --label", Style.WARNING)
 
 
 # --- monitoring watch ---

@@ -11,6 +11,7 @@ import yaml
 from kbpg.credentials import storage
 from kbpg.errors import UsageError
 from kbpg.inventory.document import DocumentError, Node, format_value, parse_yaml
+from kbpg.monitoring.services import heartbeat
 from kbpg.monitoring.services.alerts import INHIBITIONS
 
 if TYPE_CHECKING:
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
     from kbpg.engine.context import Context
 
 CONFIGURATION = "alertmanager.yml"
+LOG_DELIVERIES = "--log.level=debug"
+"""Alertmanager logs a successful delivery only at this level."""
 
 ALLOWED_KEYS = ("receivers", "route", "global", "time_intervals", "inhibit_rules")
 """The keys allowed in the receivers file. `templates` is not, because it refers to files that the proxy lacks."""
@@ -50,7 +53,30 @@ def render_alertmanager_config(context: Context) -> bytes:
     # A file from kbpg recover is a rendered configuration, and already has kbpg's rules
     own_rules = [rule for rule in wanted.get("inhibit_rules") or () if rule not in INHIBITIONS]
     wanted["inhibit_rules"] = [*INHIBITIONS, *own_rules]
+    _set_heartbeat(wanted, enabled=bool(monitoring and monitoring.heartbeat))
     return yaml.dump(wanted, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1000).encode()
+
+
+def _set_heartbeat(config: dict[str, Any], *, enabled: bool) -> None:
+    """Its route is the first, so no other receiver gets it. A file from kbpg recover may already have it."""
+    route = config["route"]
+    config["receivers"] = [each for each in config["receivers"] if each["name"] != heartbeat.RECEIVER_NAME]
+    routes = route.get("routes") or []
+    if heartbeat.ROUTE in routes:
+        routes.remove(heartbeat.ROUTE)
+    if enabled:
+        config["receivers"].append(heartbeat.RECEIVER)
+        route["routes"] = [heartbeat.ROUTE, *routes]
+
+
+def user_receivers(content: bytes) -> dict[str, Mapping[str, Any]]:
+    """Return the receivers in a rendered configuration by name, without the heartbeat's."""
+    receivers = _parse_as_text(content)["receivers"]
+    return {each["name"]: each for each in receivers if each["name"] != heartbeat.RECEIVER_NAME}
+
+
+def _parse_as_text(content: bytes) -> Any:
+    return yaml.load(content, Loader=yaml.BaseLoader)  # noqa: S506 (constructs only strings)
 
 
 def _load_receivers_file(file: Path) -> Node:
@@ -85,8 +111,12 @@ def _structure_errors(root: Node) -> Iterator[tuple[int, str]]:
         yield (receivers or root).line, "receivers: expected a list of receivers, each with a name"
     elif not all(isinstance(each, dict) and each.get("name") for each in receivers.value):
         yield receivers.line, "receivers: every receiver needs a name"
-    for key, kind, what in (("route", dict, "a mapping"), ("inhibit_rules", list, "a list")):
-        given = root.children.get(key)
+    for parent, key, kind, what in (
+        (root, "route", dict, "a mapping"),
+        (root.children.get("route"), "routes", list, "a list"),
+        (root, "inhibit_rules", list, "a list"),
+    ):
+        given = parent.children.get(key) if parent else None
         if given is not None and given.value is not None and not isinstance(given.value, kind):
             yield given.line, f"{key}: expected {what}"
 
@@ -115,7 +145,7 @@ def _represent_unquoted(dumper: yaml.SafeDumper, word: _UnquotedScalar) -> yaml.
 _Dumper.add_representer(_UnquotedScalar, _represent_unquoted)
 
 
-# --- Masking secrets in amtool's errors ---
+# --- Masking secrets in errors ---
 
 
 _SECRET = re.compile("url|pass|key|token|secret|credential|auth|header|user|chat|sid")
@@ -124,13 +154,22 @@ _QUOTED = re.compile(r'"((?:[^"\\]|\\.)*)"|`([^`]*)`')
 
 def mask_secrets(said: Sequence[str], content: bytes) -> list[str]:
     """Mask the configuration's secrets in amtool's output, which quotes them in whole or in part."""
-    secrets = list(_find_secret_values(yaml.load(content, Loader=yaml.BaseLoader)))  # noqa: S506 (constructs only strings)
+    secrets = list(_find_secret_values(_parse_as_text(content)))
 
     def mask_match(found: re.Match[str]) -> str:
         text = (found[1] or found[2] or "").removesuffix("...")
         return "…" if text and any(text in each or each in text for each in secrets) else found[0]
 
     return [_QUOTED.sub(mask_match, line) for line in said]
+
+
+def mask_error(error: str, content: bytes) -> str:
+    """Mask and shorten a receiver's error. It may repeat any part of a URL; the server's name stays readable."""
+    for secret in sorted(_find_secret_values(_parse_as_text(content)), key=len, reverse=True):
+        without_server = re.sub(r"^\w+://([^/]*@)?[^/?]*", r"\1", secret)
+        for part in (secret, *re.findall(r"[^/?&=:@]{6,}", without_server)):
+            error = error.replace(part, "…")
+    return error.strip(": ")[:300]
 
 
 def _find_secret_values(value: Any, within: bool = False) -> Iterator[str]:

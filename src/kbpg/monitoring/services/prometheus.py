@@ -6,6 +6,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 from kbpg.credentials.certificate_store import CA_FILE
+from kbpg.monitoring.services import heartbeat
 from kbpg.monitoring.services.alerts import alert_rules
 from kbpg.monitoring.services.scrape_targets import Target, list_scrape_targets
 from kbpg.services.templates import yaml_block
@@ -35,17 +36,16 @@ def render_prometheus_files(context: Context, *, alertmanager: str | None = None
     to send alerts to; it is omitted for the user's own Prometheus, which has its own Alertmanager.
     """
     cluster = context.inventory.cluster.name
-    rules = {
-        "groups": [
-            {
-                "name": cluster,
-                "rules": [a.to_prometheus_rule(cluster) for a in alert_rules(context.inventory)],
-            }
-        ]
-    }
+    monitoring = context.inventory.monitoring
+    config = _prometheus_config(context, alertmanager)
+    rules = [each.to_prometheus_rule(cluster) for each in alert_rules(context.inventory)]
+    if alertmanager and monitoring and monitoring.heartbeat:
+        job = {"job_name": heartbeat.JOB, "static_configs": [{"targets": [alertmanager]}]}
+        config["scrape_configs"].append(job)
+        rules.append(heartbeat.RULE)
     return {
-        CONFIGURATION: _to_yaml(_prometheus_config(context, alertmanager)),
-        RULES: _to_yaml(rules),
+        CONFIGURATION: _to_yaml(config),
+        RULES: _to_yaml({"groups": [{"name": cluster, "rules": rules}]}),
         CA_FILE: context.pki.ca,
     }
 

@@ -27,7 +27,7 @@ from kbpg.hosts.host import Reader
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.monitoring import DAY
 from kbpg.inventory.types import LOOPBACK
-from kbpg.monitoring.services import alertmanager, prometheus
+from kbpg.monitoring.services import alertmanager, heartbeat, prometheus
 from kbpg.resources.container import (
     ONE_OFF_OPTIONS,
     BackgroundContainer,
@@ -39,6 +39,7 @@ from kbpg.resources.container import (
     read_log_tail,
 )
 from kbpg.resources.files import Directory, File
+from kbpg.resources.identity import RemovedFile
 from kbpg.resources.image import Images
 from kbpg.resources.probe import Probe
 from kbpg.services.docker import PROMETHEUS_CONTAINERS
@@ -93,6 +94,9 @@ def monitoring_server_stages(context: Context) -> Sequence[Stage]:
     programs = _prometheus_service(context), _alertmanager_service(context)
     resources: list[Resource] = [Directory(host_paths(context).monitoring_dir)]
     resources += [each for program in programs for each in _service_resources(context, program)]
+    if not any(heartbeat.URL_FILE in program.files for program in programs):
+        directory = host_paths(context).monitoring_service_dir(ALERTMANAGER)
+        resources.append(RemovedFile(f"{directory}/etc/{heartbeat.URL_FILE}"))
     return (
         *(former if others else ()),
         Stage("Prometheus image", (Placed(CONTROLLER, image),)),
@@ -133,6 +137,12 @@ def _prometheus_service(context: Context) -> MonitoringService:
 
 def _alertmanager_service(context: Context) -> MonitoringService:
     port = context.inventory.ports.alertmanager
+    monitoring = context.inventory.monitoring
+    files = {alertmanager.CONFIGURATION: alertmanager.render_alertmanager_config(context)}
+    options = [alertmanager.LOG_DELIVERIES]
+    if monitoring and monitoring.heartbeat:
+        files[heartbeat.URL_FILE] = heartbeat.read_url(context.inventory.resolve_path(monitoring.heartbeat))
+        options.append("--enable-feature=receiver-name-in-metrics")
     return MonitoringService(
         ALERTMANAGER,
         (
@@ -142,10 +152,11 @@ def _alertmanager_service(context: Context) -> MonitoringService:
             f"--web.listen-address={LOOPBACK}:{port}",
             f"--web.external-url=http://localhost:{port}/",
             "--cluster.listen-address=",  # there is no second one
+            *options,
         ),
         port,
         256 * MB,
-        {alertmanager.CONFIGURATION: alertmanager.render_alertmanager_config(context)},
+        files,
         {alertmanager.CONFIGURATION: ("amtool", "check-config", "/dev/stdin")},
         secret=True,
     )

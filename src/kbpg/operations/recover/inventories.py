@@ -30,6 +30,7 @@ _FILE_NAMES: Mapping[Loc, str] = {
 }
 _SITE_FILE_NAMES: Mapping[Loc, str] = {
     ("monitoring", "receivers"): "receivers.yaml",
+    ("monitoring", "heartbeat"): "heartbeat.url",
     ("external_etcd", "ca"): "etcd-ca.crt",
     ("external_etcd", "certificate"): "etcd.crt",
     ("external_etcd", "key"): "etcd.key",

@@ -90,6 +90,9 @@ def _named_files(inventory: Inventory) -> Iterator[_Copy]:
     if inventory.monitoring and inventory.monitoring.receivers:
         config = f"{paths.monitoring_service_dir(ALERTMANAGER)}/etc/alertmanager.yml"
         yield _Copy(resolve(inventory.monitoring.receivers), config, proxy=inventory.monitoring.server)
+    if inventory.monitoring and inventory.monitoring.heartbeat:
+        url = f"{paths.monitoring_service_dir(ALERTMANAGER)}/etc/heartbeat.url"
+        yield _Copy(resolve(inventory.monitoring.heartbeat), url, proxy=inventory.monitoring.server)
     etcd = inventory.external_etcd
     if etcd and etcd.ca:
         yield _Copy(resolve(etcd.ca), f"{paths.etcd_client_dir}/{CA_FILE}")

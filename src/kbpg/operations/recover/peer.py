@@ -59,7 +59,7 @@ def reconstruct_peer(inventory: Inventory, own: SiteFiles, hosts: Mapping[str, R
     cluster["load_balancer"] = next(iter(entrances.dns[len(proxies) :]), None)
     if shared:
         cluster["virtual_ip" if has_virtual_ip else "load_balancer"] = shared[-1]
-    for key in ("server", "receivers"):
+    for key in ("server", "receivers", "heartbeat"):
         (settings.get("monitoring") or {}).pop(key, None)
     if settings.pop("external_etcd", None):
         settings.pop("consensus", None)
