@@ -36,6 +36,7 @@ from kbpg.services.running_config import WrittenSecretsFact
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.standby_site import site_slots
 from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE
+from kbpg.services.temp_files import InitialTempFileLimitFact, initial_temp_file_limit
 from kbpg.services.templates import sql_literal
 
 # --- Parameters that must be at least as high on a replica as on the primary ---
@@ -201,7 +202,7 @@ def desired_configuration(
         facts, [name for name in context.topology.with_shared_sizing if name not in away]
     )
     memory = _memory_for_postgresql(context, hardware)
-    disk = smallest_disk_size(facts, context.db_names, inventory.cluster.base_dir)
+    disk = smallest_disk_size(facts, context.db_names, host_paths(context).data_mount)
     found = ((present or {}).get("postgresql") or {}).get("parameters") or {}
     connections = _parse_int(found.get("max_connections"))
     slot_names = [
@@ -220,10 +221,21 @@ def desired_configuration(
         kept = postgres.HARDWARE_PARAMETERS & found.keys() - inventory.postgresql.parameters.keys()
         # A parameter that must be off is turned off whatever the hardware (CVE-2026-3172, services/postgres.py)
         parameters |= {name: found[name] for name, value in parameters.items() if name in kept and value != 0}
+    temp_file_limit = found.get("temp_file_limit") if away else _resized_temp_file_limit(context, facts, disk)
+    if present and temp_file_limit is not None:
+        parameters.setdefault("temp_file_limit", temp_file_limit)
     wanted = patroni.build_dynamic_config(inventory, parameters)
     if present and _must_defer_timer_change(context, present):
         wanted |= {name: present[name] for name in TIMERS if name in present}
     return wanted
+
+
+def _resized_temp_file_limit(context: Context, facts: Facts, disk: int | None) -> str | None:
+    """Return the limit for this disk, if the cluster was created with the limit of another."""
+    fact = InitialTempFileLimitFact(host_paths(context).pgdata)
+    initial = {facts.get_or_none(fact, name) for name in context.db_names}
+    limit = initial_temp_file_limit(disk) if disk else None
+    return limit if initial - {None, limit} else None
 
 
 def _must_defer_timer_change(context: Context, present: Mapping[str, Any]) -> bool:
@@ -266,7 +278,8 @@ def _unreachable_excluded_hosts(context: Context, facts: Facts) -> list[str]:
 
 def sizing_facts(context: Context) -> tuple[Fact[object], ...]:
     """Return the facts that `desired_configuration` needs from every db host."""
-    return HardwareFact(), DiskSizeFact(context.inventory.cluster.base_dir)
+    paths = host_paths(context)
+    return HardwareFact(), DiskSizeFact(paths.data_mount), InitialTempFileLimitFact(paths.pgdata)
 
 
 def flatten_config(tree: Mapping[str, Any], prefix: str = "") -> State:

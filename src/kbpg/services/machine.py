@@ -232,10 +232,12 @@ class DiskSizeFact(ShellFact[int]):
 
     @property
     def script(self) -> str:
-        """Print the block count and block size from statfs(2)."""
+        """Print the block count and block size. A drill's small disk is skipped, and a dangling link fails."""
         return (
             f"p={shlex.quote(self.path)}; "
-            'while [ ! -e "$p" ] && [ -n "$p" ]; do p=${p%/*}; done; stat -f -c "%b %S" "${p:-/}"'
+            '! mountpoint -q "$p.drill" || p=${p%/*}; '
+            'while [ ! -e "$p" ] && [ ! -L "$p" ] && [ -n "$p" ]; do p=${p%/*}; done; '
+            'stat -f -c "%b %S" "${p:-/}"'
         )
 
     def parse(self, output: Output) -> int:

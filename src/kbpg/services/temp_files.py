@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from kbpg.engine.facts import SqlFact
+from kbpg.engine.facts import ShellFact, SqlFact
+from kbpg.hosts.host import Output
 from kbpg.hosts.sql import Login
 from kbpg.services.postgres import GB, MB, format_memory_setting
 
@@ -22,6 +25,22 @@ def initial_temp_file_limit(disk_size: int) -> str:
     limit = disk_size // 10
     unit = GB if limit >= 4 * GB else MIN_LIMIT
     return format_memory_setting(max(limit // unit * unit, MIN_LIMIT))
+
+
+@dataclass(frozen=True)
+class InitialTempFileLimitFact(ShellFact[str | None]):
+    """The limit that initdb wrote to this data directory; None if there is none."""
+
+    pgdata: str
+    live = True
+
+    @property
+    def script(self) -> str:
+        return f"grep -s ^temp_file_limit {shlex.quote(self.pgdata)}/postgresql.base.conf; true"
+
+    def parse(self, output: Output) -> str | None:
+        found = re.match(r"temp_file_limit = '?(\d+[MG]B)", output.stdout)
+        return found[1] if found else None
 
 
 @dataclass(frozen=True)

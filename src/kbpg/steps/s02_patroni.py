@@ -215,7 +215,7 @@ def _bootstrap_file(context: Context) -> File:
         if is_disaster_recovery(context, facts):
             for hooks in context.capabilities.hooks(InstallHooks):
                 dynamic |= hooks.recovery_config(context.inventory)
-        disk_size = smallest_disk_size(facts, context.db_names, context.inventory.cluster.base_dir)
+        disk_size = smallest_disk_size(facts, context.db_names, host_paths(context).data_mount)
         values = {
             "inventory": context.inventory,
             "dynamic": dynamic,

@@ -32,7 +32,7 @@ def answers(changed: dict[str, Any] | None = None, leader: str = "db-2") -> dict
     """Return the facts of a cluster that matches the inventory, except for the top-level keys in `changed`."""
     machine: dict[str, object] = {
         HardwareFact().key: Hardware(2 * GB, 2),
-        DiskSizeFact("/opt/keybuzz").key: 100 * GB,
+        DiskSizeFact("/opt/keybuzz/postgres/data").key: 100 * GB,
     }
     right = desired_configuration(CONTEXT, knowing(dict.fromkeys(DATABASES, machine), "db-1"))
     found: dict[str, dict[str, object]] = {}

@@ -137,7 +137,7 @@ def test_settings_are_sized_for_the_smallest_host() -> None:
 
 def test_the_smallest_disk_limits_wal() -> None:
     found = hardware(64 * GB, 64 * GB, 64 * GB)
-    fact = DiskSizeFact(CONTEXT.inventory.cluster.base_dir)
+    fact = DiskSizeFact("/opt/keybuzz/postgres/data")
     for name, disk in zip(DATABASES, (1000 * GB, 20 * GB), strict=False):  # db-3 does not respond
         found[name][fact.key] = disk
     parameters = desired_configuration(CONTEXT, knowing(found, CLUSTER))["postgresql"]["parameters"]
