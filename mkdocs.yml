@@ -32,6 +32,7 @@ nav:
       - upgrading-kbpg.md
       - layouts.md
       - growing.md
+      - resizing.md
       - storage.md
       - replicas.md
       - virtual-ip.md

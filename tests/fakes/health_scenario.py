@@ -15,13 +15,13 @@ from tests.fakes.fake_docker import listed
 from tests.fakes.probe_results import passed_probes
 
 from kbpg.backup.agent.verdict import BACKUPS, LAST_SEGMENT, Verdict
-from kbpg.backup.health.queries import RepositorySpaceFact
 from kbpg.backup.resources.repository import StanzasFact
 from kbpg.backup.resources.repository_order import Uploads, UploadsFact
 from kbpg.backup.resources.version import BackupServiceVersionFact, NodeVersionFact
 from kbpg.backup.services.archiver import Archiver, ArchiverFact
 from kbpg.backup.services.backup_state import BackupState, BackupStateFact
 from kbpg.backup.services.pgbackrest import SeenBackup, Stanza, repository_config_digest
+from kbpg.backup.services.repository_space import RepositorySpaceFact
 from kbpg.backup.services.wal_stream import DataLossWindow, SafeFact
 from kbpg.capabilities import CAPABILITIES
 from kbpg.cdc.services.slots import NodeSlots, SlotsFact
@@ -108,7 +108,7 @@ from kbpg.services.quorum import ConsensusMember
 from kbpg.services.raft import RaftPatchFact
 from kbpg.services.running_config import WrittenSecretsFact
 from kbpg.services.sql_facts import RowsFact
-from kbpg.services.temp_files import TempFilesFact
+from kbpg.services.temp_files import InitialTempFileLimitFact, TempFilesFact
 from kbpg.services.templates import render
 from kbpg.services.virtual_ip import AddressesFact, ClientQueryFact, OtherHolderFact, ReachableFact
 from kbpg.services.volumes import MissingVolumesFact
@@ -444,6 +444,7 @@ class Scenario:
             BackupServiceVersionFact: self.context.inventory.versions.pgbackrest,
             NodeVersionFact: self.context.inventory.versions.pgbackrest,
             DiskSizeFact: 100 * GB,
+            InitialTempFileLimitFact: None,
             ImportProgressFact: ImportProgress(0, False, False, None),
             ForeignFileFact: "",
             AnyEntryFact: True,

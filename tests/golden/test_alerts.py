@@ -111,6 +111,10 @@ def disk(host: str, free: str | float, *, device: str = "/dev/sda1", mountpoint:
     }
 
 
+def space_left(days: int, *, on: str = "db-1", disk: str = "data disk") -> Series:
+    return proxies("kbpg_space_remaining_seconds", days * DAY, on=on, disk=disk)
+
+
 def maintenance(result: str | None, *, host: str = "db-1", updated: int = 0, deadline: int = DAY) -> Series:
     """Return the metrics that kbpg writes for this state."""
     at = datetime.fromtimestamp(updated, UTC)
@@ -243,6 +247,8 @@ FAULTS: Mapping[str, tuple[Series, tuple[str, ...]]] = {
     "kbpg looks no more": (proxies("kbpg_check_finished_seconds", 60), ("KbpgSilent",)),
     "backups fail": (proxies("kbpg_backup_newest_seconds", -2 * DAY), ("BackupTooOld",)),
     "proofs fail": (proxies("kbpg_backup_proof_seconds", -9 * DAY), ("ProofTooOld",)),
+    "all data disks fill up": (space_left(29) | space_left(20, on="db-2"), ("SpaceRunningOut",)),
+    "a repository is too full": (space_left(0, disk="repository 1"), ("SpaceRunningOut",)),
     "the archive is away": (
         {**STANDS, **series("patroni_xlog_location", "db-1", f"0+6e6x{LOOKS}")},
         ("WalNotArchived db-1",),
@@ -283,6 +289,14 @@ FAULTS: Mapping[str, tuple[Series, tuple[str, ...]]] = {
 
 PEACE: Mapping[str, Series] = {
     "all is well": {},
+    "space for a month": space_left(30),
+    "temporary files take the space for half an hour": proxies(
+        "kbpg_space_remaining_seconds", "9e6x9 0x60 9e6x80", disk="data disk"
+    ),
+    "an old forecast on a proxy that was down": {
+        **series("kbpg_space_remaining_seconds", "px-2", 0, disk="data disk"),
+        **series("kbpg_check_finished_seconds", "px-2", 0),
+    },
     "a switchover": {
         # One scrape finds no primary, and a waiting PgBouncer client
         **member("db-1", "L" * 100 + "s" + "R" * 50),

@@ -168,6 +168,7 @@ def collect_status(
     wanted = merge_facts(
         ask.by_host(context),
         stored_result_queries(context),
+        *(hooks.host_facts(context) for hooks in context.capabilities.hooks(StatusHooks)),
         catalog_queries(context) if ask.postgres else {},
         dict.fromkeys(context.db_names, (*added, *effective_context_facts(context))),
         {name: virtual_ip_queries(context, name, login=login) for name in context.host_names},

@@ -11,7 +11,7 @@ from kbpg.cluster.assessment.verdict import Assessment
 from kbpg.cluster.assessment.verifications import core_verifications, with_verifications
 from kbpg.engine.capability import HookKind, Hooks
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts
+from kbpg.engine.facts import Fact, Facts, FactsByHost
 from kbpg.engine.model import Runtime
 from kbpg.inventory.topology import SiteRole
 
@@ -40,6 +40,8 @@ class StatusHooks(Hooks):
     """If it has paired the cluster with another, its role according to the connected hosts."""
     verifications: Callable[[Context, Facts], Iterable[Verification]] = lambda context, facts: ()
     """Its part of the promises, from results that the hosts have stored. A pure function, like `problems`."""
+    host_facts: Callable[[Context], FactsByHost] = lambda context: {}
+    """What `section` needs from particular hosts. It is read together with `facts`."""
 
 
 def complete_assessment(assessment: Assessment, context: Context, facts: Facts) -> Assessment:

@@ -74,7 +74,7 @@ def test_unused_metrics_are_dropped(job: str, metric: str, stays: bool) -> None:
 
 
 def test_disabled_features_have_no_alerts() -> None:
-    of_backups = {"WalNotArchived", "BackupTooOld", "ProofTooOld"}
+    of_backups = {"WalNotArchived", "BackupTooOld", "ProofTooOld", "SpaceRunningOut"}
     everything = rules("backup: {repositories: [{type: host}]}\n")
     assert rules("") == everything - of_backups
     assert rules("backup: {repositories: [{type: host}], restore_test_every: 0}\n") == everything - {

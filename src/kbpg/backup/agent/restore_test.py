@@ -28,6 +28,14 @@ class DamagedBackup(AgentError):
     """The backup itself is at fault, not this host or the network."""
 
 
+def needed_bytes(backup_size: int) -> int:
+    return int(max(backup_size - tablespaces.bytes_on_mounts(), 0) * 1.1)
+
+
+def available_bytes() -> int:
+    return host.free_bytes_above_reserve(host.DATA.parent, DISK_RESERVE_PERCENT)
+
+
 def run_test(request: RestoreTest) -> dict[str, object]:
     """Test the newest backup, of the requested repository if there is one.
 
@@ -56,8 +64,8 @@ def _test_newest_backup(job: Job, number: int | None) -> dict[str, object]:
     sources.add_files(host.DATA.glob("pg_wal/*.history"))
     sources.add_repositories([repo for repo in repos() if number in (None, repo.number)])
     plan = sources.planner.plan(Target(), status.timeline)
-    needed = int((plan.size - tablespaces.bytes_on_mounts()) * 1.1)
-    if (spare := host.free_bytes_above_reserve(host.DATA.parent, DISK_RESERVE_PERCENT)) < needed:
+    needed = needed_bytes(plan.size)
+    if (spare := available_bytes()) < needed:
         raise AgentError(
             f"not enough disk space: a restore test needs {needed >> 20} MB, and {max(spare, 0) >> 20} MB are free "
             "beyond the reserve for the replica"

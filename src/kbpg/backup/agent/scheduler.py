@@ -38,7 +38,7 @@ def request_poll() -> None:
         (host.STATE / "poll").touch()
 
 
-def _backups_by_repository(info: Sequence[dict[str, Any]]) -> dict[Repo, list[SeenBackup]]:
+def backups_by_repository(info: Sequence[dict[str, Any]]) -> dict[Repo, list[SeenBackup]]:
     """Return the cluster's backups in each repository that responded and has its stanza."""
     stanza = host.own_stanza()
     own = [each for each in info if each["name"] == stanza]
@@ -154,7 +154,7 @@ class BackupScheduler:
             host.write_state("state", {**state, "error": str(error), "info": []})
             self._schedules = {}
             return
-        taken = self.backups = _backups_by_repository(info)
+        taken = self.backups = backups_by_repository(info)
         if status.primary:
             state |= self._run_primary_tasks(taken, local_history(status.timeline), idle=idle)
         if len(taken) == seen[2].repositories and not any(
@@ -169,7 +169,7 @@ class BackupScheduler:
     def _poll(self, *, create: bool) -> list[dict[str, Any]]:
         info = combined_info()
         down = unreachable_repositories(info)
-        existing = _backups_by_repository(info)
+        existing = backups_by_repository(info)
         missing = [repo for repo in repos() if create and repo not in existing and repo.number not in down]
         errors = []
         for repo in missing:
@@ -222,7 +222,7 @@ def schedule_restore_test(status: LocalStatus | None) -> None:
     history, now = local_history(status.timeline), datetime.now(UTC)
     due = [
         repo.number
-        for repo, taken in _backups_by_repository(state["info"]).items()
+        for repo, taken in backups_by_repository(state["info"]).items()
         if restore_test_due(
             [b for b in taken if history.contains(b.timeline, b.stop_lsn)], host.settings(), now
         )

@@ -17,6 +17,8 @@ from kbpg.backup.agent.cluster import LocalStatus
 from kbpg.backup.agent.disk_reserve import MARKER_LIFETIME, WriteProbe, discard_spooled_wal
 from kbpg.backup.agent.replica_backup import FileServer
 from kbpg.backup.agent.scheduler import BackupScheduler, request_poll, schedule_restore_test
+from kbpg.backup.agent.space import DATA_DISK
+from kbpg.backup.agent.space_sampler import SpaceSampler
 from kbpg.backup.agent.spool import Spool, file_age
 from kbpg.backup.agent.uploader import Uploader, clean_spool
 from kbpg.backup.agent.verifier import Verifier
@@ -49,7 +51,9 @@ class Service:
         if part != "backups":
             tasks += [each.tick for each in self._uploaders]
             tasks += [WriteProbe(each.number).tick for each in self._uploaders]
+            tasks += [SpaceSampler(each.number).tick for each in self._uploaders]
             tasks += [
+                SpaceSampler(DATA_DISK).tick,
                 self._clean_spool_and_write_state,
                 self._catch_up_from_archive,
                 self._finish_restores,

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 
 from kbpg.backup.agent.catalog import SeenBackup, format_time
+from kbpg.backup.agent.space import space_for_full_backup
 from kbpg.backup.health.promises import NEEDS_REPAIR, REPAIR
 from kbpg.backup.health.queries import backup_state, repository_space_queries
 from kbpg.backup.services import wal_stream
@@ -21,10 +22,6 @@ from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, PGBACKREST_SERVE
 BACKUP_GRACE_PERIOD = timedelta(hours=6)
 """Time allowed for a scheduled backup to complete."""
 MB = 1 << 20
-HEADROOM = 1.5
-"""Free space that a repository needs, in full backups: the extra half is for WAL and growth."""
-MIN_FREE = 32 * MB
-"""Two uncompressed WAL segments."""
 
 
 def check_backups_configured(snapshot: Snapshot) -> Iterable[Observation]:
@@ -175,8 +172,7 @@ def check_repository_space(snapshot: Snapshot) -> Iterable[Observation]:
     for host in (*snapshot.primaries[:1], *snapshot.connected_proxies):
         for number, fact in repository_space_queries(snapshot.context, host).items():
             free = snapshot.facts.get_or_none(fact, host)
-            full = _estimate_full_backup_size([each for each in backups if each.repository == number])
-            needed = max(int(full * HEADROOM), MIN_FREE)
+            needed = space_for_full_backup([each for each in backups if each.repository == number])
             if free is not None and free < needed:
                 yield Observation(
                     host,
@@ -184,12 +180,6 @@ def check_repository_space(snapshot: Snapshot) -> Iterable[Observation]:
                     f"the next full backup and WAL need an estimated {needed // MB} MB",
                     subject=f"repository {number}",
                 )
-
-
-def _estimate_full_backup_size(backups: list[SeenBackup]) -> int:
-    """Estimate the stored size of a full backup: the newest database size at the last full backup's compression."""
-    full = [each for each in backups if each.kind == "full" and each.size]
-    return backups[-1].size * full[-1].stored // full[-1].size if full else 0
 
 
 BACKUP_CHECKS = (

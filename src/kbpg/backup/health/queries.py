@@ -2,38 +2,16 @@
 
 from __future__ import annotations
 
-import shlex
-from dataclasses import dataclass
-
 from kbpg.backup.health.status import agent_state
 from kbpg.backup.services.backup_state import BackupState
+from kbpg.backup.services.repository_space import RepositorySpaceFact
 from kbpg.engine.context import Context
-from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.health.snapshot import Snapshot
-from kbpg.hosts.host import Output
 from kbpg.services.layout import repository_path
 
 
 def backup_state(snapshot: Snapshot, host: str | None) -> BackupState | None:
     return agent_state(snapshot.context, snapshot.facts, host)
-
-
-@dataclass(frozen=True)
-class RepositorySpaceFact(ShellFact[int]):
-    """The free bytes on the file system of a backup repository."""
-
-    path: str
-
-    @property
-    def script(self) -> str:
-        """Return the script. The timeout keeps an unresponsive NFS server from blocking the other queries."""
-        return f"timeout -s KILL 2 stat -f -c '%a %S' -- {shlex.quote(self.path)}"
-
-    def parse(self, output: Output) -> int:
-        if not output.ok:
-            raise NotKnown(f"{self.path}: {output.stderr.strip() or 'timed out'}")
-        blocks, size = output.stdout.split()
-        return int(blocks) * int(size)
 
 
 def repository_space_queries(context: Context, host: str) -> dict[int, RepositorySpaceFact]:

@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 
 from kbpg.backup.health import promises
+from kbpg.backup.health.forecast import describe_forecasts, list_forecasts, repository_host_queries
 from kbpg.backup.services.archiver import ArchiverFact
 from kbpg.backup.services.backup_state import ArchiveGap, BackupState, BackupStateFact
 from kbpg.backup.services.wal_stream import DataLossWindow, SafeFact
@@ -111,7 +112,10 @@ def _section(context: Context, facts: Facts) -> StatusSection:
         lines.append(
             ("archived", f"writes until {found.surviving[11:19]} would survive the loss of all db hosts")
         )
-    return StatusSection({"backups": asdict(found), "archive_problem": stuck}, lines)
+    forecasts = list(list_forecasts(context, facts))
+    lines += [("space", text) for text in describe_forecasts(forecasts)]
+    backups = asdict(found) | {"space": [asdict(each) for each in forecasts]}
+    return StatusSection({"backups": backups, "archive_problem": stuck}, lines)
 
 
 def _summarize(state: BackupState, safe: DataLossWindow | None) -> BackupSummary:
@@ -149,4 +153,6 @@ def format_time_ago(moment: str, now: datetime) -> str:
     return f"{minutes / 60:.0f} h ago" if minutes < 48 * 60 else f"{minutes / 1440:.0f} d ago"
 
 
-STATUS = StatusHooks(_facts, _section, _problems, verifications=_verifications)
+STATUS = StatusHooks(
+    _facts, _section, _problems, verifications=_verifications, host_facts=repository_host_queries
+)

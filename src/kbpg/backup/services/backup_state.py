@@ -13,6 +13,7 @@ from typing import Any
 
 from kbpg.agent.codec import from_json
 from kbpg.backup.agent.catalog import SeenBackup
+from kbpg.backup.agent.space import DAY, SpaceRecord
 from kbpg.backup.agent.verdict import Verdict
 from kbpg.backup.services.pgbackrest import AGENT_SETTINGS_FILE, Stanza, parse_stanzas
 from kbpg.engine.facts import NotKnown, ShellFact
@@ -104,6 +105,7 @@ class BackupState:
     configured_for: float | None = None
     verdicts: tuple[Verdict, ...] = ()
     now: float = 0.0
+    space: Mapping[int, SpaceRecord] = field(default_factory=dict)
 
     @property
     def own_stanza(self) -> Stanza | None:
@@ -138,7 +140,7 @@ class BackupStateFact(ShellFact[BackupState | None]):
             "date +%s",
             f"stat -c %Y {directory}/{AGENT_SETTINGS_FILE} 2>/dev/null",
             f"[ ! -d {shlex.quote(paths.restored_copy_dir)} ] || echo yes",
-            f"grep -sh '' {directory}/state/verified-*.json; true",
+            f"grep -sh '' {directory}/state/verified-*.json {directory}/state/space-*.json; true",
         )
         read = f"; printf '\\n{_SEPARATOR}\\n'; ".join(sections)
         return f"[ -e {directory}/state/state.json ] || exit {NOT_FOUND_STATUS}; {read}"
@@ -148,7 +150,7 @@ class BackupStateFact(ShellFact[BackupState | None]):
         if output.status == NOT_FOUND_STATUS:
             return None
         try:
-            state, archive, restore_test, now, configured, copy, verdicts = output.stdout.split(
+            state, archive, restore_test, now, configured, copy, records = output.stdout.split(
                 f"\n{_SEPARATOR}"
             )
             found = json.loads(state)
@@ -167,8 +169,9 @@ class BackupStateFact(ShellFact[BackupState | None]):
                 failed_test=_parse_failed_restore_test(restore_test),
                 restored_copy=bool(copy.strip()),
                 configured_for=abs(int(now) - int(configured)) if configured.strip() else None,
-                verdicts=tuple(_parse_verdicts(verdicts, found)),
+                verdicts=tuple(_parse_verdicts(records, found)),
                 now=float(int(now)),
+                space={each.disk: each for each in _parse_space_records(records, int(now))},
             )
         except _MALFORMED as error:
             raise NotKnown(f"could not read the backup state file: {error}") from None
@@ -184,6 +187,16 @@ def _parse_verdicts(text: str, state: Mapping[str, Any]) -> Iterator[Verdict]:
                 record[key] == state[key] for key in ("stanza", "configuration")
             ):
                 yield verdict
+
+
+def _parse_space_records(text: str, now: int) -> Iterator[SpaceRecord]:
+    """Yield those of the last day: nothing is measured during a restore test."""
+    for line in text.splitlines():
+        with suppress(*_MALFORMED):
+            record = from_json(SpaceRecord, json.loads(line))
+            sizes = (record.sample.used, record.sample.needed, record.sample.free or 0, *record.daily_demand)
+            if abs(now - record.time) < DAY and all(size.bit_length() < 64 for size in sizes):
+                yield record
 
 
 def _parse_gap(found: Mapping[str, Any]) -> ArchiveGap:

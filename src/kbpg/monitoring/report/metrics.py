@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 
+from kbpg.backup.health.forecast import list_forecasts
 from kbpg.backup.health.queries import backup_state
 from kbpg.backup.health.status import BackupSummary
 from kbpg.drills.measurements import DrillMeasurement
@@ -13,6 +14,7 @@ from kbpg.health.checks.hosts import certificate_expiry_times
 from kbpg.health.diagnose import Diagnosis
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.prediction import predict_recovery_times
+from kbpg.monitoring.services.alerts import DAY
 from kbpg.secret import Mask
 
 Labels = Mapping[str, str]
@@ -81,6 +83,15 @@ def metrics_from_diagnosis(
             (({}, monitoring.check_every),) if monitoring else (),
         ),
         *_backup_metrics(snapshot),
+        Metric(
+            "kbpg_space_remaining_seconds",
+            "Time until a data disk is too full for a restore test, or a repository for a full backup.",
+            tuple(
+                ({"on": each.host, "disk": each.disk}, each.days * DAY)
+                for each in list_forecasts(snapshot.context, snapshot.facts)
+                if each.days is not None
+            ),
+        ),
         Metric(
             "kbpg_certificate_expires_seconds",
             "Expiry time of a certificate: the CA's (ca), kbpg's own (kbpg), or a host's.",

@@ -527,6 +527,15 @@ def _backup_alerts(inventory: Inventory) -> Iterator[AlertRule]:
         "kbpg backup, which reports why it cannot take one",
         {"oldest": 26 * HOUR},
     )
+    yield AlertRule(
+        "SpaceRunningOut",
+        HOUR,
+        WARNING,
+        f"min by (disk) (kbpg_space_remaining_seconds{{$here}} {OF_NEWEST_CHECK}) / {DAY} < 30",
+        "{{ $labels.disk }}: about {{ $value }} days until it is too full to take or test backups",
+        "predicted from the growth of the last weeks; a restore test needs space for a second copy of the data",
+        "kbpg status names the host; enlarge its disk, then kbpg apply-all",
+    )
     if backup.restore_test_every:
         yield AlertRule(
             "ProofTooOld",
