@@ -226,10 +226,11 @@ need_pgvector() {
 # Install MinIO, the S3 server that tests/lab/s3.py runs on a lab host.
 need_minio() {
     prefix=/var/tmp/kbpg-minio-$(id -u)
-    [ ! -x "$prefix/bin/minio" ] || return 0
+    [ ! -x "$prefix/bin/minio" ] || [ ! -x "$prefix/bin/mc" ] || return 0
     say "installing MinIO"
-    micromamba create --yes --quiet --override-channels --channel conda-forge --prefix "$prefix" minio-server ||
-        die "could not install MinIO" "install micromamba, or copy a static build of minio to $prefix/bin"
+    micromamba create --yes --quiet --override-channels --channel conda-forge --prefix "$prefix" \
+        minio-server minio-client ||
+        die "could not install MinIO" "install micromamba, or copy static builds of minio and mc to $prefix/bin"
 }
 
 # Install etcd for tests/patroni.

@@ -54,20 +54,33 @@ class S3Server:
     def stop(self):
         self._lab.sh(HOST, f"kill -KILL $(cat {HOME}/pid)")
 
-    def add_to_inventory(self):
+    def run_client(self, script, key=None):
+        """Run commands of MinIO's client, whose alias `store` has this key and secret, or the administrator's."""
+        if not self._lab.sh(HOST, f"ls {HOME}/mc", check=False):
+            subprocess.run(["docker", "cp", PROGRAM.with_name("mc"), f"kbpg-{HOST}:{HOME}"], check=True)
+        login = ":".join(key or (ACCESS_KEY, self._secret))
+        return self._lab.sh(
+            HOST,
+            f"set -e; cd {HOME}; export PATH={HOME}:$PATH SSL_CERT_FILE=certs/public.crt MC_CONFIG_DIR=client"
+            f" MC_HOST_store=https://{login}@{self._address}:{PORT}; {script}",
+            timeout=180,
+        )
+
+    def add_to_inventory(self, lab=None, bucket=BUCKET, key=None):
         """Make it the last repository. `apply-all` is left to the caller."""
-        lab = self._lab
+        lab = lab or self._lab
+        name, secret = key or (ACCESS_KEY, self._secret)
         (lab.directory / "s3-ca.crt").write_text(lab.sh(HOST, f"cat {HOME}/certs/public.crt"))
         credentials = lab.directory / "credentials" / "postgres.env"
         credentials.parent.mkdir(mode=0o700, exist_ok=True)
         credentials.touch(mode=0o600)
         with credentials.open("a") as file:
-            file.write(f"BACKUP_S3_KEY={ACCESS_KEY}\nBACKUP_S3_SECRET={self._secret}\n")
+            file.write(f"BACKUP_S3_KEY={name}\nBACKUP_S3_SECRET={secret}\n")
         repository = {
             "type": "s3",
             "address": self._address,
             "port": PORT,
-            "bucket": BUCKET,
+            "bucket": bucket,
             "region": "us-east-1",
             "path_style": True,
             "ca": "s3-ca.crt",

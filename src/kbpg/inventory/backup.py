@@ -216,3 +216,7 @@ class Backup(Section):
         description="whether to encrypt the repositories with BACKUP_KEY from the credentials file; cannot be "
         "changed once there are backups",
     )
+
+    @property
+    def has_s3(self) -> bool:
+        return any(each.type == "s3" for each in self.repositories)

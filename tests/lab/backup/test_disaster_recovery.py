@@ -1,7 +1,7 @@
 """Restores without a primary, after the loss of all db hosts, and into another cluster."""
 
 import pytest
-from tests.lab.backups import DATA, PROXY, REPOSITORY, REPOSITORY_HOST, BackupCluster, sampling, until
+from tests.lab.backups import DATA, PROXY, REPOSITORY, REPOSITORY_HOST, sampling, until
 from tests.lab.harness import DB
 
 pytestmark = pytest.mark.layout("backup")
@@ -61,20 +61,6 @@ def test_restore_without_a_primary_and_then_without_any_db_host(cluster):
         assert {"slot-lost", "backup-stream"} <= cluster.findings().keys()
     cluster.archive()
     assert "already has a cluster" in cluster.fails("restore", "--from-nothing")
-
-
-@pytest.fixture
-def clone(cluster, tmp_path):
-    """An inventory with the source's cluster name and db hosts, and its repository on the other proxy."""
-    clone = BackupCluster(cluster)
-    clone.directory, clone.inventory = tmp_path, tmp_path / "inventory.yaml"
-    clone.inventory.write_text(cluster.inventory.read_text())
-    clone.list_hosts(DB, [PROXY])
-    clone.set(
-        "ssh",
-        **{key: str(cluster.directory / cluster.settings["ssh"][key]) for key in ("key", "known_hosts")},
-    )
-    return clone
 
 
 def repository_contents(cluster):

@@ -33,6 +33,14 @@ RELEASED = [
         "plan",
         {"text": "xid:7", "target": TARGET_JSON, "replica": "db-4", "use_archive": False},
     ),
+    (messages.ListPastBackups("2026-12-24"), "past-info 2026-12-24", None),
+    (
+        messages.PlanPastRestore(
+            messages.RestoreGoal(text="", target=Target("xid", "7", repository_time="T"))
+        ),
+        "past-plan",
+        {"text": "", "target": TARGET_JSON | {"repository_time": "T"}, "use_archive": False},
+    ),
     (messages.FindCopy(), "copy-state", None),
     (messages.StartCopy(), "start-copy", None),
     (messages.RemoveCopy("restored"), "remove restored", None),

@@ -46,7 +46,7 @@ cluster.members = lambda: [{"name": "db-1", "role": "leader", "state": "running"
 cluster.local_node_name = lambda: "db-1"
 cluster.local_status = lambda: None
 repository.Repo.info = lambda _: []
-restoring.WalSources.from_all_sources = lambda stanza, down: SimpleNamespace(
+restoring.WalSources.from_all_sources = lambda stanza, *_: SimpleNamespace(
     stanza=stanza,
     repos=[],
     errors=["repository 1: no route"],
@@ -145,6 +145,8 @@ def test_a_standby_is_compared_with_the_archive(install, release):
         (SINGLE_FILE, messages.FindCopy()),
         ("60160ab", messages.RecordPredecessor("7")),
         ("98a6183b", messages.CompareWithArchive(9)),
+        ("6605ff9a", messages.ListPastBackups("2026-12-24")),
+        ("6605ff9a", messages.PlanPastRestore(messages.RestoreGoal(text="", target=Target()))),
     ],
 )
 def test_a_missing_command_or_field_asks_for_apply_all(install, release, message):

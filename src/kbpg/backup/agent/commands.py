@@ -110,6 +110,7 @@ HANDLERS = by_command(
     messages.RunJob.handled_by(_run_job),
     # Backups and the archive
     messages.ListBackups.handled_by(lambda _: restoring.list_backups()),
+    messages.ListPastBackups.handled_by(lambda request: restoring.list_past_backups(request.repository_time)),
     messages.CheckArchiving.handled_by(lambda _: for_each_repo(backups.check_archiving)),
     messages.Expire.handled_by(_expire),
     messages.RecordPredecessor.handled_by(_record_predecessor),
@@ -119,10 +120,13 @@ HANDLERS = by_command(
     messages.CompareWithArchive.handled_by(lambda request: compare_with_archive(request.replayed_lsn)),
     messages.RunRestoreTest.handled_by(lambda _: _run_restore_test_now()),
     # Copies
-    messages.ListClusters.handled_by(lambda _: restoring.clusters_with_backups()),
+    messages.ListClusters.handled_by(
+        lambda request: restoring.clusters_with_backups(request.repository_time)
+    ),
     messages.IsArchiving.handled_by(lambda request: restoring.is_archiving(request.stanza)),
     messages.FindEndOfWal.handled_by(lambda _: restoring.end_of_wal()),
     messages.PlanRestore.handled_by(lambda request: restoring.plan_restore(request.goal)),
+    messages.PlanPastRestore.handled_by(lambda request: restoring.plan_restore(request.goal)),
     messages.FindCopy.handled_by(lambda _: restoring.find_copy()),
     messages.StartCopy.handled_by(lambda _: restoring.start_restored_instance()),
     messages.RemoveCopy.handled_by(lambda request: restoring.remove_copy(request.name, force=request.force)),

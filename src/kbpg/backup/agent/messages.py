@@ -127,6 +127,15 @@ class ListBackups(BackupRequest[BackupListing]):
 
 
 @dataclass(frozen=True)
+class ListPastBackups(BackupRequest[BackupListing]):
+    command = "past-info"
+    arguments = ("repository_time",)
+    timeout = 3600.0
+
+    repository_time: str
+
+
+@dataclass(frozen=True)
 class BackupTaken:
     """`backup` is pgBackRest's own JSON. `corrupt` are the relations with invalid page checksums."""
 
@@ -241,10 +250,13 @@ class CompareWithArchive(BackupRequest[ArchiveComparison]):
 # --- Planning a restore ---
 
 
+@dataclass(frozen=True)
 class ListClusters(BackupRequest[dict[str, str]]):
     """Return when each cluster of this name was last backed up, by system identifier."""
 
     command = "clusters"
+
+    repository_time: str | None = None
 
 
 @dataclass(frozen=True)
@@ -310,6 +322,16 @@ class PlannedRestore:
 @dataclass(frozen=True)
 class PlanRestore(BackupRequest[PlannedRestore]):
     command = "plan"
+    timeout = LONG_TIMEOUT
+
+    goal: RestoreGoal
+
+
+@dataclass(frozen=True)
+class PlanPastRestore(BackupRequest[PlannedRestore]):
+    """For a target with a `repository_time`, which an older agent would ignore in `PlanRestore`."""
+
+    command = "past-plan"
     timeout = LONG_TIMEOUT
 
     goal: RestoreGoal

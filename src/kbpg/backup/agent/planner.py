@@ -20,12 +20,16 @@ MISSING_WAL = "the WAL archive is missing"
 
 @dataclass(frozen=True)
 class Target:
-    """A recovery target. `value` is an ISO time, a backup label, an LSN, a transaction ID or a restore point."""
+    """A recovery target. `value` is an ISO time, a backup label, an LSN, a transaction ID or a restore point.
+
+    `repository_time` is the `as_of` of the `Repo` to read.
+    """
 
     kind: Literal["latest", "time", "backup", "lsn", "xid", "name"] = "latest"
     value: str = ""
     exclusive: bool = False
     allow_damaged: bool = False
+    repository_time: str | None = None
 
     def __str__(self) -> str:
         if self.kind == "latest":

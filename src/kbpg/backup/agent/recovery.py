@@ -61,7 +61,8 @@ def recover(
     if copy_files:
         copy_files(copy, backup, progress)
     else:
-        _restore_files(copy, Repo(backup.repository, sources.stanza), backup, progress)
+        repo = next(each for each in sources.repos if each.number == backup.repository)
+        _restore_files(copy, repo, backup, progress)
     _replay_wal(copy, sources, backup, plan, progress)
     reached = _correct_timeline_history(copy).forks[-1]
     expected = max(plan.lsn - PAGE_HEADER * plan.exclusive, backup.stop_lsn)

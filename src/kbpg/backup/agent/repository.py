@@ -263,10 +263,14 @@ class ArchivedFile:
 
 @dataclass(frozen=True)
 class Repo:
-    """A stanza in repository `number`; with an empty `stanza`, all of them."""
+    """A stanza in repository `number`; with an empty `stanza`, all of them.
+
+    With `as_of`, an ISO time, it is a read-only view of the versions that its files had then.
+    """
 
     number: int
     stanza: str
+    as_of: str | None = None
 
     @property
     def _config_path(self) -> Path:
@@ -281,10 +285,12 @@ class Repo:
         """The repository's type in the inventory."""
         if self.number == host.settings().streamed:
             return "host"
-        found = re.search(
-            r"^repo\d+-type=(\w+)$", self._config_path.read_text(encoding="utf-8"), re.MULTILINE
-        )
-        return found[1] if found else "directory"
+        return self.options().get("type", "directory")
+
+    def options(self) -> dict[str, str]:
+        """Return its pgBackRest options, including the secrets, without the prefix `repoN-`."""
+        config = self._config_path.read_text(encoding="utf-8")
+        return dict(re.findall(r"^repo\d+-([\w-]+)=(.+)$", config, re.MULTILINE))
 
     def argv(self, action: str, *options: str, level: str = "warn") -> list[str]:
         argv = ["pgbackrest", f"--config={self._config_path}", f"--log-level-console={level}"]
@@ -292,6 +298,8 @@ class Repo:
             argv.append(f"--stanza={self.stanza}")
         if action not in ("archive-push", "check", "stanza-create", "stop"):
             argv.append(f"--repo={self.number}")
+        if self.as_of:
+            argv.append(f"--repo-target-time={self.as_of}")
         if action in ("backup", "check", "stanza-create", "stanza-delete"):
             settings = host.settings()
             argv += [
@@ -308,12 +316,11 @@ class Repo:
     @contextmanager
     def long_command(self, action: str, *options: str, level: str = "warn") -> Iterator[list[str]]:
         """Yield the `argv` of a command that may run for longer than an SFTP server keeps an idle session."""
-        config = self._config_path.read_text(encoding="utf-8")
-        sftp = dict(re.findall(r"^repo\d+-sftp-(host|host-port)=(.+)$", config, re.MULTILINE))
-        if not sftp:
+        config = self.options()
+        if "sftp-host" not in config:
             yield self.argv(action, *options, level=level)
             return
-        with sftp_relay.relay_to((sftp["host"], int(sftp["host-port"]))) as port:
+        with sftp_relay.relay_to((config["sftp-host"], int(config["sftp-host-port"]))) as port:
             relayed = [
                 f"--repo{self.number}-sftp-host={sftp_relay.ADDRESS}",
                 f"--repo{self.number}-sftp-host-port={port}",
@@ -510,10 +517,17 @@ class Repo:
         return True
 
 
-def repos(stanza: str | None = None) -> list[Repo]:
-    """Return every repository, by default with the live cluster's stanza."""
+def repos(stanza: str | None = None, as_of: str | None = None) -> list[Repo]:
+    """Return every repository, by default with the live cluster's stanza. Only S3 can be read `as_of` a time."""
     name = host.own_stanza() if stanza is None else stanza
-    return [Repo(number, name) for number in range(1, host.settings().repositories + 1)]
+    every = [Repo(number, name, as_of) for number in range(1, host.settings().repositories + 1)]
+    if as_of is None:
+        return every
+    if installed_version() < (2, 60):  # 2.55 fails in a directory with more than 1000 versions
+        raise AgentError("--repository-time needs pgBackRest 2.60.0 or newer: set versions.pgbackrest")
+    if versioned := [repo for repo in every if repo.type == "s3"]:
+        return versioned
+    raise AgentError("--repository-time needs a repository of type s3")
 
 
 def for_each_repo(action: Callable[[Repo], object]) -> None:
@@ -531,10 +545,10 @@ def for_each_repo(action: Callable[[Repo], object]) -> None:
         raise AgentError("; ".join(errors))
 
 
-def combined_info() -> list[dict[str, Any]]:
+def combined_info(as_of: str | None = None) -> list[dict[str, Any]]:
     """Return `pgbackrest info` for all repositories and all clusters of this name. Raises if none responds."""
     with ThreadPoolExecutor() as pool:
-        results = {repo.number: pool.submit(repo.info) for repo in repos("")}
+        results = {repo.number: pool.submit(repo.info) for repo in repos("", as_of)}
     errors = {number: str(result.exception()) for number, result in results.items() if result.exception()}
     if len(errors) == len(results):
         raise AgentError("; ".join(errors.values()))

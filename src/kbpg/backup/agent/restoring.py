@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
+from typing import Any
 
 from kbpg.agent.codec import from_json
 from kbpg.agent.protocol import AgentError
@@ -59,8 +60,10 @@ def _restored_instance() -> Instance:
     return Instance(datadirs.copy_path(datadirs.RESTORED))
 
 
-def _wal_sources(*, has_primary: bool, stanza: str | None = None, down: Collection[int] = ()) -> WalSources:
-    sources = WalSources.from_all_sources(stanza or host.own_stanza(), down)
+def _wal_sources(
+    *, has_primary: bool, stanza: str | None = None, down: Collection[int] = (), as_of: str | None = None
+) -> WalSources:
+    sources = WalSources.from_all_sources(stanza or host.own_stanza(), down, as_of)
     if not has_primary:
         sources.add_partial_segments()
     return sources
@@ -68,7 +71,10 @@ def _wal_sources(*, has_primary: bool, stanza: str | None = None, down: Collecti
 
 def _starting_point(goal: RestoreGoal, down: Collection[int] = ()) -> tuple[WalSources, PausedReplica | None]:
     if not goal.replica:
-        return _wal_sources(has_primary=goal.now is not None, stanza=goal.stanza, down=down), None
+        as_of = goal.target.repository_time
+        return _wal_sources(
+            has_primary=goal.now is not None, stanza=goal.stanza, down=down, as_of=as_of
+        ), None
     replica = PausedReplica.read()
     replica.require_before(goal.target)
     return replica.wal_sources(use_archive=goal.use_archive), replica
@@ -88,6 +94,18 @@ def list_backups() -> BackupListing:
         sources.catalog.backups = verdict.mark(sources.catalog.backups)
         for name in verdict.damaged_segments:
             sources.discount_segment(name)
+    return replace(_listing(sources, info, now), verdicts=verdicts)
+
+
+def list_past_backups(as_of: str) -> BackupListing:
+    """Return what the repository alone could restore at that time. This host's WAL does not count."""
+    sources = WalSources(host.own_stanza())
+    sources.add_repositories(repos(as_of=as_of))
+    sources.add_partial_segments()
+    return _listing(sources, combined_info(as_of), None)
+
+
+def _listing(sources: WalSources, info: list[dict[str, Any]], now: Position | None) -> BackupListing:
     timeline = now.timeline if now else sources.catalog.newest_timeline()
     window = sources.planner.recovery_window(timeline, now)
     return BackupListing(
@@ -96,14 +114,13 @@ def list_backups() -> BackupListing:
         spooled=len(Spool(sources.stanza).files()),
         window=[{"from": start.isoformat(), "to": end.isoformat() if end else None} for start, end in window],
         gaps=list(sources.planner.describe_gaps(timeline, now)),
-        verdicts=verdicts,
     )
 
 
-def clusters_with_backups() -> dict[str, str]:
+def clusters_with_backups(as_of: str | None = None) -> dict[str, str]:
     """Return when each cluster of this name was last backed up, by system identifier."""
     newest = {
-        each["name"]: SeenBackup.parse(each["backup"][-1]) for each in combined_info() if each["backup"]
+        each["name"]: SeenBackup.parse(each["backup"][-1]) for each in combined_info(as_of) if each["backup"]
     }
     return {host.system_identifier_of(stanza): backup.ended.isoformat() for stanza, backup in newest.items()}
 
@@ -132,7 +149,8 @@ def plan_restore(goal: RestoreGoal) -> PlannedRestore:
     timeline = goal.now.timeline if goal.now else sources.catalog.newest_timeline()
     found = _plan(sources, goal, timeline)
     size = max(found.size - tablespaces.bytes_on_mounts(), 0)
-    down = [repo.number for repo in repos(sources.stanza) if repo not in sources.repos]
+    every = repos(sources.stanza, goal.target.repository_time)
+    down = [repo.number for repo in every if repo not in sources.repos]
     return PlannedRestore(plan=found, size=size, timeline=timeline, down=down, skipped=sources.errors)
 
 

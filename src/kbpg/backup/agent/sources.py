@@ -71,13 +71,15 @@ class WalSources:
         self._partial: list[tuple[str, Fetch]] = []
 
     @classmethod
-    def from_all_sources(cls, stanza: str, skip: Collection[int] = ()) -> WalSources:
+    def from_all_sources(
+        cls, stanza: str, skip: Collection[int] = (), as_of: str | None = None
+    ) -> WalSources:
         """Return the reachable repositories, except those to `skip`, plus the spool and pg_wal."""
         sources = cls(stanza)
         # Listed before the repositories: a file that is uploaded and removed meanwhile is in one of the lists
         local = sources.local_files()
         sources.add_files(each for each in local if each.suffix == ".history")
-        sources.add_repositories([repo for repo in repos(stanza) if repo.number not in skip])
+        sources.add_repositories([repo for repo in repos(stanza, as_of) if repo.number not in skip])
         sources.add_files(local)
         return sources
 
@@ -112,6 +114,8 @@ class WalSources:
             elif name.endswith(".history"):
                 catalog.archived.setdefault(timeline_of(name), datetime.fromtimestamp(file.time, UTC))
                 self._add_history(name, partial(repo.read, file))
+            elif name.endswith(".history.copy") and name.removesuffix(".copy") not in files:
+                self._add_history(name, partial(repo.read, file))  # see `object_lock`
             elif cutover := Cutover.parse(name):
                 catalog.cutovers[cutover.timeline] = cutover
         catalog.backups = sorted([*catalog.backups, *backups], key=lambda each: each.stop_lsn)

@@ -63,7 +63,9 @@ class Uploader:
         self.error = ""
         if primary and time.monotonic() - self._heartbeat > HEARTBEAT_INTERVAL:
             self._heartbeat = time.monotonic()
-            repo.push_marker("heartbeat", host.timestamp().encode())
+            # A versioned bucket keeps each upload, and MinIO rewrites all versions of a name to add one
+            name = time.strftime("heartbeat-%d") if repo.type == "s3" else "heartbeat"
+            repo.push_marker(name, host.timestamp().encode())
 
     def sync(self, repo: Repo, *, primary: bool) -> None:
         """Confirm or upload every waiting file."""

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 
 from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import host, verification
+from kbpg.backup.agent import host, object_lock, verification
 from kbpg.backup.agent.cluster import LocalStatus
 from kbpg.backup.agent.repository import Repo, is_damage
 from kbpg.backup.agent.spool import Spool, ready_files
@@ -47,6 +47,8 @@ class Verifier:
         self._run_if_due(repo, LAST_SEGMENT, lambda: verification.verify_last_segment(repo, status))
         if self._run_if_due(repo, BACKUPS, lambda: verification.verify_backups(repo, status)):
             _queue_lost_history(repo, status.timeline)
+            if repo.type == "s3":
+                object_lock.renew_and_report(repo)
 
     def _run_if_due(self, repo: Repo, subject: str, verify: Callable[[], Record]) -> bool:
         earlier = verification.read_record(repo, subject)

@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from kbpg.backup.agent.catalog import SeenBackup, format_time
+from kbpg.backup.cli.recovery_target import RepositoryTime, parse_repository_time
 from kbpg.backup.health.status import format_time_ago
 from kbpg.backup.operations import backups
 from kbpg.backup.operations.backups import RepositoryContents
@@ -49,9 +50,9 @@ def backup(
 
 @app.command("list")
 @declares(READ_REACHABLE_HOSTS)
-def list_backups(ctx: typer.Context) -> None:
+def list_backups(ctx: typer.Context, repository_time: RepositoryTime = None) -> None:
     """List the backups, the recovery window, and any gaps in the WAL archive."""
-    raise typer.Exit(show_backup_list(ctx.obj))
+    raise typer.Exit(show_backup_list(ctx.obj, parse_repository_time(repository_time)))
 
 
 @app.command("check")
@@ -156,13 +157,17 @@ def progress_callback(console: Console, runtime: Runtime, doing: str) -> OnProgr
     return JobProgress(runtime.say, lambda text: console.show_spinner(f"{doing}: {text}")).update
 
 
-def show_backup_list(options: Options) -> int:
+def show_backup_list(options: Options, as_of: str | None) -> int:
     """List the backups and return the exit code."""
     with Console.from_options(options) as console:
         with open_session_with_spinner(options, console, "backup list", READ_REACHABLE_HOSTS) as session:
-            found = backups.read_repository_contents(runtime_for_session(session, console))
+            found = backups.read_repository_contents(runtime_for_session(session, console), as_of)
         if options.json:
             console.print_json(_backup_list_to_json(found))
+        elif as_of and not found.own.backups:
+            console.print_result(
+                [Line(f"the bucket has no backup of this cluster as of {as_of}", Style.WARNING)]
+            )
         else:
             console.print_result(_format_backup_list(found))
     return int(Exit.OK)

@@ -1,19 +1,41 @@
-"""Parse the argument of `kbpg restore --to`."""
+"""Parse the options `--to` and `--repository-time`."""
 
 from __future__ import annotations
 
 import re
 from dataclasses import replace
 from datetime import UTC, datetime
+from typing import Annotated
 
-from kbpg.backup.agent.catalog import format_time
+import typer
+
+from kbpg.backup.agent.catalog import EPOCH, format_time
 from kbpg.backup.agent.planner import Target
 from kbpg.errors import UsageError
-from kbpg.time_range import parse_time_or_age
+from kbpg.time_range import parse_time_option, parse_time_or_age
 
 _EXAMPLES = (
     "'2026-12-24 08:30:00', 10m, latest, a backup's name, lsn:0/5A000060, xid:7421 or name:RESTORE_POINT"
 )
+RepositoryTime = Annotated[
+    str | None,
+    typer.Option(
+        "--repository-time",
+        metavar="WHEN",
+        help="Read only the versioned S3 repository, as it was at this time: '2026-12-24 08:30' (UTC) or 2h (ago).",
+    ),
+]
+
+
+def parse_repository_time(text: str | None) -> str | None:
+    """Return the time in pgBackRest's format. Raises `UsageError`."""
+    if text is None:
+        return None
+    now = datetime.now(UTC)
+    time = parse_time_option("--repository-time", text, now).replace(microsecond=0)
+    if not EPOCH < time <= now:  # pgBackRest would read the current files
+        raise UsageError(f"--repository-time: {text} is not between 1970 and now, {format_time(now)}")
+    return time.isoformat(" ")
 
 
 def parse_target(text: str, *, exclusive: bool = False, allow_damaged: bool = False) -> Target:

@@ -13,7 +13,7 @@ import typer
 
 from kbpg.backup.agent.planner import Target
 from kbpg.backup.cli.backup import progress_callback
-from kbpg.backup.cli.recovery_target import parse_target
+from kbpg.backup.cli.recovery_target import RepositoryTime, parse_repository_time, parse_target
 from kbpg.backup.operations import backups, delayed_replica, restore, restore_copy, restore_undo
 from kbpg.backup.operations.restore import CutoverResult
 from kbpg.backup.operations.restore_copy import CopyRequest, RestoredCopy
@@ -138,6 +138,7 @@ def restore_cluster(
     allow_damaged: Annotated[
         bool, typer.Option("--allow-damaged", help="Also use backups with corrupt pages or damaged files.")
     ] = False,
+    repository_time: RepositoryTime = None,
 ) -> None:
     """Restore the cluster, or part of it, to a point in time.
 
@@ -164,6 +165,13 @@ def restore_cluster(
     _validate_table_and_schema(table, schema)
     text = (to or "latest").strip()
     target = parse_target(text, exclusive=exclusive, allow_damaged=allow_damaged)
+    target = replace(target, repository_time=parse_repository_time(repository_time))
+    if repository_time and (replica or not (source or part or database)):
+        # The restored cluster would continue an archive of which it has seen only an earlier state
+        raise UsageError(
+            "--repository-time requires --from, --table, --schema or --database, and excludes --from-replica",
+            hint="to recover the whole cluster, restore it with a new repository: see docs/object-lock.md",
+        )
     if replica:
         _validate_replica(options, replica, target, partial=bool(part or database))
     if new_cluster:

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from kbpg.backup.health.archive import ARCHIVE_CHECKS
 from kbpg.backup.health.backups import BACKUP_CHECKS
+from kbpg.backup.health.object_lock import OBJECT_LOCK, protection_queries
 from kbpg.backup.health.queries import backup_state, repository_space_queries
 from kbpg.backup.services.restore_state import (
     COPYING,
@@ -80,7 +81,9 @@ RESTORE_CHECKS = (
 
 def _facts(context: Context) -> FactsByHost:
     space = {name: list(repository_space_queries(context, name).values()) for name in context.host_names}
-    return merge_facts(dict.fromkeys(context.db_names, (RESTORE_STATE.fact(context),)), space)
+    return merge_facts(
+        dict.fromkeys(context.db_names, (RESTORE_STATE.fact(context), *protection_queries(context))), space
+    )
 
 
 def _is_catching_up(snapshot: Snapshot, host: str) -> bool:
@@ -88,4 +91,6 @@ def _is_catching_up(snapshot: Snapshot, host: str) -> bool:
     return state is not None and state.archive.catching_up
 
 
-DIAGNOSIS = DiagnosisHooks((*ARCHIVE_CHECKS, *BACKUP_CHECKS), _facts, RESTORE_CHECKS, _is_catching_up)
+DIAGNOSIS = DiagnosisHooks(
+    (*ARCHIVE_CHECKS, *BACKUP_CHECKS, OBJECT_LOCK), _facts, RESTORE_CHECKS, _is_catching_up
+)

@@ -13,6 +13,7 @@ from kbpg.backup.agent.messages import (
     CheckArchiving,
     Expire,
     ListBackups,
+    ListPastBackups,
     RecordPredecessor,
     RepairArchive,
     TakeBackup,
@@ -67,7 +68,7 @@ def _primary_host(runtime: Runtime) -> Writer:
     return runtime.hosts[find_primary(runtime)]
 
 
-def read_repository_contents(runtime: Runtime) -> RepositoryContents:
+def read_repository_contents(runtime: Runtime, as_of: str | None = None) -> RepositoryContents:
     """Query the repositories from the primary or, without one, from any db host. Raises `Refused`, `HostError`."""
     require_backups(runtime)
     names = [name for name in runtime.context.db_names if name in runtime.hosts]
@@ -77,12 +78,12 @@ def read_repository_contents(runtime: Runtime) -> RepositoryContents:
         raise Refused("no db host is reachable", hint="kbpg diagnose")
     for name in names[:-1]:
         with suppress(HostError):
-            return _read_repository_contents_from(runtime, name)
-    return _read_repository_contents_from(runtime, names[-1])
+            return _read_repository_contents_from(runtime, name, as_of)
+    return _read_repository_contents_from(runtime, names[-1], as_of)
 
 
-def _read_repository_contents_from(runtime: Runtime, name: str) -> RepositoryContents:
-    found = agent.call_agent(runtime.hosts[name], ListBackups())
+def _read_repository_contents_from(runtime: Runtime, name: str, as_of: str | None) -> RepositoryContents:
+    found = agent.call_agent(runtime.hosts[name], ListPastBackups(as_of) if as_of else ListBackups())
     backup = runtime.context.inventory.backup
     every = parse_stanzas(found.info)
     own = next((each for each in every if each.name == found.stanza), Stanza(found.stanza))

@@ -24,6 +24,7 @@ from kbpg.backup.agent.messages import (
     Loaded,
     LoadSelection,
     PlannedRestore,
+    PlanPastRestore,
     PlanRestore,
     Recovered,
     RemoveCopy,
@@ -258,8 +259,9 @@ def _await_wal_for_delayed_replica(runtime: Runtime, replica: str, primary: str,
 def _plan_recovery(
     runtime: Runtime, host: str, goal: RestoreGoal, *, flushed: bool = False
 ) -> PlannedRestore:
+    request = PlanPastRestore(goal) if goal.target.repository_time else PlanRestore(goal)
     try:
-        found = agent.call_agent(runtime.hosts[host], PlanRestore(goal))
+        found = agent.call_agent(runtime.hosts[host], request)
     except AgentFailed as error:
         if flushed or MISSING_WAL not in error.reason:
             other = "omit --from-replica to restore from a backup; " if goal.replica else ""

@@ -67,6 +67,8 @@ class RestoredData(ClusterRecord):
         self._source = (initial.source or context).inventory.cluster.name
         words = ("clone of" if initial.source else "", self._source, initial.identifier, "to", initial.text)
         self._description = " ".join(filter(None, words)) + ", exclusive" * initial.target.exclusive
+        if initial.target.repository_time:
+            self._description += f", from the repository as of {initial.target.repository_time}"
 
     def want(self, facts: Facts) -> Want:
         return {"cluster": self._name, "restored": self._description}
@@ -148,7 +150,7 @@ class RestoredData(ClusterRecord):
 
     def _choose_cluster(self, runtime: Runtime) -> str:
         """Return the system identifier to restore: the one given now or in an earlier run, or else the only one."""
-        found = agent.call_agent(runtime.host, ListClusters())
+        found = agent.call_agent(runtime.host, ListClusters(self._initial.target.repository_time))
         earlier = self._read_record(runtime.facts).get("restores")
         chosen = self._initial.identifier or (earlier if earlier in found else "")
         matching = sorted((each for each in found if chosen in ("", each)), key=found.__getitem__)
