@@ -65,6 +65,7 @@ def recover(monkeypatch, reached, **target):
     copy = SimpleNamespace(query_column=lambda query: [] if "pg_database" in query else [None])
     sources = WalSources(STANZA)
     sources.catalog.backups = [backup(0)]
+    sources.repos = [recovery.Repo(1, sources.stanza)]
     return recovery.recover(copy, sources, RecoveryPlan("b0", 1, 1, 1, **target), print)
 
 
