@@ -114,7 +114,7 @@ def test_every_archived_row_survives_a_stolen_key(cluster, clone):
     add_bucket(server, cluster, BUCKET)
     table = cluster.create_table(1)
     cluster.apply()
-    await_protection(cluster)
+    until(lambda: backups_on_s3(cluster), 120, "the first backup")
     expire_a_backup_and_restore_from_it(cluster, table)
     cluster.sh(cluster.replicas()[0], RESTORE_TEST)
     until(lambda: backups_on_s3(cluster)[-1]["proven"], 120, "the restore test")

@@ -5,7 +5,7 @@ import re
 from unittest.mock import patch
 
 import pytest
-from tests.fakes.agent_host import NOON, STANZA, at, backup, configure, history, segment
+from tests.fakes.agent_host import NOON, STANZA, at, backup, configure, data, history, segment
 from tests.fakes.health_scenario import Scenario
 
 from kbpg.agent.protocol import AgentError
@@ -32,7 +32,7 @@ class Bucket:
     """It is noon. Each file is locked for 30 days from its upload, unless `refusals` has a response for it."""
 
     def __init__(self):
-        self.ages = {INFO: 90, f"{INFO}.copy": 90, HISTORY: 90, BUNDLE: 7, f"{WAL}/heartbeat": 0}
+        self.ages = {INFO: 90, f"{INFO}.copy": 90, BUNDLE: 7, f"{WAL}/heartbeat": 0}
         self.ages[f"{WAL}/0000000200000000/{segment(0, 2)}"] = 6
         self.mode = "COMPLIANCE"
         self.refusals = {}
@@ -58,6 +58,12 @@ class Bucket:
 @pytest.fixture
 def bucket(disk, monkeypatch):
     bucket = Bucket()
+    data(host.DATA, **{"pg_wal/00000002.history": "history"})
+    monkeypatch.setattr(
+        Repo,
+        "push_marker",
+        lambda repo, name, content: bucket.request({}, "PUT", f"{WAL}/{name}", body=content),
+    )
     monkeypatch.setattr(s3, "request", bucket.request)
     monkeypatch.setattr(Repo, "list_files", bucket.list)
     monkeypatch.setattr(Repo, "list_tree", bucket.list)
@@ -67,7 +73,7 @@ def bucket(disk, monkeypatch):
 
 
 def check_bucket():
-    object_lock.renew_and_report(Repo(1, STANZA))
+    object_lock.renew_and_report(Repo(1, STANZA), 2)
     return (host.STATE / "object-lock.json").read_text()
 
 
@@ -102,7 +108,7 @@ def test_a_shorter_lock_on_new_files_counts(bucket):
 def test_files_that_are_written_only_once_get_one_new_copy_per_full_backup(bucket):
     check_bucket()
     check_bucket()
-    assert bucket.uploads == [(f"{INFO}.copy", f"{INFO}.copy"), (HISTORY, f"{HISTORY}.copy")]
+    assert bucket.uploads == [(f"{INFO}.copy", f"{INFO}.copy"), (b"history", f"{HISTORY}.copy")]
 
 
 @pytest.mark.parametrize(

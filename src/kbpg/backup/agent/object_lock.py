@@ -7,7 +7,6 @@ written only once, so a `.copy` of each is uploaded after every full backup.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from http import HTTPStatus
@@ -15,7 +14,7 @@ from http import HTTPStatus
 from kbpg.agent.protocol import AgentError, describe_error
 from kbpg.backup.agent import host, s3
 from kbpg.backup.agent.catalog import SeenBackup
-from kbpg.backup.agent.repository import ArchivedFile, Repo
+from kbpg.backup.agent.repository import Repo
 from kbpg.wal import history_name
 
 STATE_FILE = "object-lock"
@@ -41,15 +40,15 @@ class Protection:
     error: str | None = None
 
 
-def renew_and_report(repo: Repo) -> None:
+def renew_and_report(repo: Repo, timeline: int) -> None:
     protection = Protection(repo.stanza, host.settings().configuration)
     try:
         backup = _newest_full_backup(repo)
         latest = _latest_upload(repo)  # it has the bucket's current retention
         if _read_lock(repo, latest):
-            lock = _weakest_lock(repo, [latest, *_oldest_needed_files(repo, backup)])
+            lock = _weakest_lock(repo, [latest, *_oldest_needed_files(repo, backup, timeline)])
             protection = replace(protection, backup=backup.label, lock=lock)
-    except AgentError as error:
+    except (AgentError, OSError) as error:
         protection = replace(protection, error=describe_error(error))
     host.write_state(STATE_FILE, asdict(protection))
 
@@ -68,29 +67,36 @@ def _latest_upload(repo: Repo) -> str:
     return max(markers, key=lambda file: file.time).path
 
 
-def _oldest_needed_files(repo: Repo, backup: SeenBackup) -> list[str]:
+def _oldest_needed_files(repo: Repo, backup: SeenBackup, timeline: int) -> list[str]:
     files = repo.list_tree(f"backup/{repo.stanza}/{backup.label}").values()
     segment = repo.find_archived_files([backup.start_segment]).get(backup.start_segment)
     if not (files and segment):
         raise AgentError(f"backup {backup.label} is incomplete")
-    paths = [min(files, key=lambda file: file.time).path, segment.path]
-    paths.append(_renew_copy(repo, repo.list_files(f"archive/{repo.stanza}"), "archive.info", backup))
-    if backup.timeline > 1:
-        name = history_name(backup.timeline)
-        paths.append(_renew_copy(repo, repo.find_archived_files([name]), name, backup))
+    paths = [min(files, key=lambda file: file.time).path, segment.path, _renew_archive_info(repo, backup)]
+    if timeline > 1:
+        paths.append(_renew_history(repo, backup, timeline))
     return paths
 
 
-def _renew_copy(repo: Repo, directory: Mapping[str, ArchivedFile], name: str, backup: SeenBackup) -> str:
-    """Return a file with this content that is as new as the backup. An existing copy keeps its own content."""
-    file = directory.get(f"{name}.copy") or directory.get(name)
+def _renew_archive_info(repo: Repo, backup: SeenBackup) -> str:
+    """Upload pgBackRest's own copy again, unchanged. After a repair by hand, there may be only the original."""
+    files = repo.list_files(f"archive/{repo.stanza}")
+    file = files.get("archive.info.copy") or files.get("archive.info")
     if file is None:
-        raise AgentError(f"{name} is missing")
-    if file.time >= backup.started.timestamp():
-        return file.path
-    path = file.path.removesuffix(".copy") + ".copy"
-    s3.request(repo.options(), "PUT", path, body=repo.read(file, raw=True))
-    return path
+        raise AgentError("archive.info is missing")
+    if file.time < backup.started.timestamp():
+        s3.request(repo.options(), "PUT", file.path, body=repo.read(file, raw=True))
+    return file.path
+
+
+def _renew_history(repo: Repo, backup: SeenBackup, timeline: int) -> str:
+    """The original must keep its time of upload, from which `Catalog` infers when the timeline began."""
+    local = host.DATA / "pg_wal" / history_name(timeline)
+    name = f"{local.name}.copy"
+    copy = repo.find_archived_files([name]).get(name)
+    if copy is None or copy.time < backup.started.timestamp():
+        repo.push_marker(name, local.read_bytes())
+    return f"archive/{repo.stanza}/{host.settings().postgresql}-1/{name}"
 
 
 def _weakest_lock(repo: Repo, paths: list[str]) -> Lock | None:

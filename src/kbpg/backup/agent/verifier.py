@@ -48,7 +48,7 @@ class Verifier:
         if self._run_if_due(repo, BACKUPS, lambda: verification.verify_backups(repo, status)):
             _queue_lost_history(repo, status.timeline)
             if repo.type == "s3":
-                object_lock.renew_and_report(repo)
+                object_lock.renew_and_report(repo, status.timeline)
 
     def _run_if_due(self, repo: Repo, subject: str, verify: Callable[[], Record]) -> bool:
         earlier = verification.read_record(repo, subject)
