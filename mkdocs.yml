@@ -17,10 +17,12 @@ nav:
   - Tutorial: tutorial.md
   - How-to guides:
       - production.md
+      - hetzner.md
       - applications.md
       - connecting.md
       - operations.md
       - incidents.md
+      - support.md
       - advice.md
       - vector-search.md
       - configuration.md

@@ -58,6 +58,7 @@ CORE_COMMANDS: Mapping[str, Sequence[CommandEntry]] = {
         CommandEntry("top", "kbpg.cli.activity", "show active queries and blocked sessions"),
         CommandEntry("logs", "kbpg.cli.logs", "show the logs of all hosts, merged by time"),
         CommandEntry("journal", "kbpg.cli.journal", "show the history of kbpg runs"),
+        CommandEntry("support-bundle", "kbpg.cli.support_bundle", "write a file to attach to a bug report"),
     ),
     "Operate": (
         CommandEntry("switchover", "kbpg.cli.operate", "switch the primary role to a replica"),

@@ -15,7 +15,7 @@ from kbpg.cli.session_setup import confirm_switchover
 from kbpg.cli.step_preparation import StepPreparation
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.context import Context
-from kbpg.engine.model import Step
+from kbpg.engine.model import Status, Step
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import Exit
@@ -79,10 +79,17 @@ class ApplyRun:
     def _run_phases(self, phases: Sequence[RunPhase]) -> Report:
         for phase in phases:
             phase(self)
-            if self.report.has_failures:
+            if failures := self.report.outcomes_with_status(Status.FAILED):
+                self.options.ending = _describe_failure(failures[0])
                 break
         self.report.outcomes = [*self.earlier_changes, *self.report.outcomes]
         return self.report
+
+
+def _describe_failure(outcome: ResourceOutcome) -> str:
+    error = outcome.error
+    reasons = (error.message, *error.detail[-3:]) if error else outcome.lines[:3]
+    return " ".join(f"{outcome.resource} on {outcome.place}: {'; '.join(reasons)}".split())
 
 
 RunPhase = Callable[[ApplyRun], None]

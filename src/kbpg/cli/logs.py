@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from functools import partial
@@ -70,6 +70,26 @@ def _connections(options: Options, session: Session, name: str, stack: ExitStack
         host = hosts[name]
 
 
+def create_readers(
+    options: Options,
+    session: Session,
+    sources: Sequence[Source],
+    entry_filter: EntryFilter,
+    warn: Callable[[str], None],
+    *,
+    stack: ExitStack,
+    is_patient: bool = False,
+) -> list[LogReader]:
+    directory = host_paths(session.context).saved_logs_dir
+    connections = {name: _connections(options, session, name, stack) for name in session.hosts}
+    readers = []
+    for source in sources:
+        if source.host in connections:
+            start = partial(Transfer, next(connections[source.host]), source.container, directory)
+            readers.append(LogReader(source, start, entry_filter, warn, is_patient=is_patient))
+    return readers
+
+
 @contextmanager
 def _open_readers(
     options: Options, console: Console, sources: Sequence[Source], entry_filter: EntryFilter
@@ -89,14 +109,9 @@ def _open_readers(
             raise_if_unreachable(session.unreachable, frozenset())
         if session.found is None:
             warn("no credentials file: passwords are masked only where their context identifies them")
-        directory = host_paths(session.context).saved_logs_dir
-        connections = {name: _connections(options, session, name, stack) for name in session.hosts}
-        readers = []
-        for source in sources:
-            if source.host in connections:
-                start = partial(Transfer, next(connections[source.host]), source.container, directory)
-                readers.append(LogReader(source, start, entry_filter, warn, is_patient=is_patient))
-        yield readers
+        yield create_readers(
+            options, session, sources, entry_filter, warn, stack=stack, is_patient=is_patient
+        )
 
 
 @contextmanager

@@ -34,7 +34,7 @@ _POSTGRESQL_LABELS = ("LOG", "ERROR", "FATAL", "PANIC", "WARNING", "NOTICE", "IN
 LOG_LINE_PREFIX = "%m [%p] (%b) %a\t"
 """An application's name cannot contain a tab. No delimiter would do for %u and %d: PostgreSQL prints them as
 the client sent them, before authentication and with their line breaks."""
-_OWN_PREFIX = re.compile(rf"{_TIME} \S+ \[\d+\] \((?P<process>[^)\t]*)\) (?P<application>[^\t]*)\t")
+OWN_PREFIX = re.compile(rf"{_TIME} \S+ \[\d+\] \((?P<process>[^)\t]*)\) (?P<application>[^\t]*)\t")
 _SERVER_PROCESSES = {
     *("postmaster", "startup", "walreceiver", "walwriter", "archiver", "checkpointer", "background writer"),
     *("standalone backend", "not initialized"),
@@ -96,7 +96,7 @@ def parse_heading(line: str) -> Heading:
 
 
 def _parse_postgresql_heading(line: str) -> Heading | None:
-    prefix = _OWN_PREFIX.match(line)
+    prefix = OWN_PREFIX.match(line)
     if prefix and (found := _POSTGRESQL.match(line, prefix.end())):
         is_session = bool(prefix["application"]) or prefix["process"] not in _SERVER_PROCESSES
     elif found := _POSTGRESQL.search(line, 0, _MAX_PREFIX_LENGTH):
