@@ -42,6 +42,7 @@ nav:
       - adopting.md
       - backup.md
       - restore.md
+      - object-lock.md
       - sites.md
       - disaster-recovery.md
       - monitoring.md
