@@ -70,6 +70,9 @@ CORE_COMMANDS: Mapping[str, Sequence[CommandEntry]] = {
         CommandEntry(
             "images", "kbpg.cli.images", "update and roll back the images; save and load them offline"
         ),
+        CommandEntry(
+            "move-data", "kbpg.cli.move_data", "move the data to another volume, one node at a time"
+        ),
         CommandEntry("pause", "kbpg.cli.operate", "disable automatic failover"),
         CommandEntry("resume", "kbpg.cli.operate", "enable automatic failover again"),
         CommandEntry("destroy", "kbpg.cli.destroy", "uninstall the cluster; the data is kept"),

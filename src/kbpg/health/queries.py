@@ -35,6 +35,7 @@ from kbpg.services.files import FileFact
 from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.invalid_indexes import INVALID_INDEXES_QUERY
 from kbpg.services.layout import (
+    DATA_COPIER,
     HAPROXY,
     PATRONI,
     PGBACKREST,
@@ -107,7 +108,7 @@ class OtherContainer:
 
 @dataclass(frozen=True)
 class NeighboursFact(ShellFact[tuple[OtherContainer, ...]]):
-    """The running containers, except those in `ours` and the backup containers, which also mount the data."""
+    """The running containers, except those in `ours` and those of kbpg that also mount the data."""
 
     ours: tuple[str, ...]
     asks_docker = True
@@ -120,7 +121,7 @@ class NeighboursFact(ShellFact[tuple[OtherContainer, ...]]):
         return tuple(
             OtherContainer(name, image, tuple(mount for mount in mounts.split(",") if mount))
             for name, image, mounts in parts
-            if name not in (*self.ours, PGBACKREST, PGBACKREST_BACKUP)
+            if name not in (*self.ours, PGBACKREST, PGBACKREST_BACKUP, DATA_COPIER)
         )
 
 

@@ -31,6 +31,7 @@ from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.node_work import Activity, NodeWorkFact
 from kbpg.services.patroni import CLONING_STATE, NodeFact, following_replicas
 from kbpg.services.raft import require_no_unfinished_rebuild
+from kbpg.services.volumes import MissingVolumesFact
 
 CLONE_STALL_TIMEOUT = 180.0
 """Seconds without progress while Patroni starts, clones and catches up."""
@@ -193,6 +194,9 @@ def _start_patroni_after_error(
 def require_data_replaceable(runtime: Runtime, watch: ReplicaInspector, host: str) -> ReplicaState:
     """Read and return the replica's state. Raises `Refused` if the data of `host` must not be replaced."""
     seen = watch.read_state(runtime)
+    data = host_paths(runtime.context).data_mount
+    if not seen.identifier and (missing := runtime.read(MissingVolumesFact((data,)), host)):
+        raise Refused(f"the data of {host} is on {missing[data]}, which is not mounted", hint="kbpg diagnose")
     if why := why_not_replace_data(seen):
         raise Refused(
             f"refusing to replace the data on {host}: {why}", hint=_manual_reinit_hint(runtime, host)

@@ -79,6 +79,7 @@ from kbpg.services.layout import (
     QUERY_HISTORY,
     REPLICATION_USER,
     SHUTDOWN_UNIT,
+    SHUTDOWN_UNIT_DROP_INS,
     host_paths,
     patroni_image_name,
 )
@@ -357,11 +358,7 @@ DB_ROLE_CONTAINERS = (
 REMOVE_TIMEOUT = 1800.0
 """Seconds to remove the files of a large database."""
 _REMOVE_DIRECTORIES_SCRIPT = load_host_script("remove-directories.sh")
-# The data directory may be a symlink to a larger disk that also holds unrelated files
-_REMOVE_LINKED_DATA_SCRIPT = (
-    '[ -L "$1" ] || exit 0; find "$1/" -xdev -mindepth 1 -maxdepth 1 '
-    r'\( -name "pgdata*" -o -name "copy-restored*" -o -name "copy-proof*" -o -name .archive \) -exec rm -rf {} +'
-)
+_REMOVE_LINKED_DATA_SCRIPT = load_host_script("remove-linked-data.sh")
 # Backups are never removed
 _REMOVE_ALL_BUT_BACKUPS_SCRIPT = (
     '[ -d "$1" ] || exit 0; find "$1" -xdev -mindepth 1 -maxdepth 1 ! -name repository -exec rm -rf {} +'
@@ -563,7 +560,7 @@ def _remove_files(runtime: Runtime, name: str, removed: RemovedItems, *, with_da
             host, _REMOVE_PROXY_STATE_SCRIPT, paths.state_dir, ownership_record_path(paths.base)
         )
     elif with_data:
-        _run_removal_script(host, _REMOVE_LINKED_DATA_SCRIPT, paths.data_mount)
+        _run_removal_script(host, _REMOVE_LINKED_DATA_SCRIPT, paths.data_mount, SHUTDOWN_UNIT_DROP_INS)
         _remove_directories(
             host, paths.data_mount, paths.postgres_dir, *_restored_copy_tablespace_dirs(runtime.context)
         )

@@ -56,7 +56,7 @@ from kbpg.services.machine import (
     parse_docker_version,
 )
 from kbpg.services.patroni import NodeFact
-from kbpg.services.volumes import MissingVolumesFact
+from kbpg.services.volumes import MissingVolumesFact, late_mount_command
 
 # --- Listening ports ---
 
@@ -679,7 +679,8 @@ def _check_disk(subject: PreflightSubject, path: str) -> PreflightProblem | None
     if seen.broken:
         return PreflightProblem(
             f"{seen.broken} is neither a directory nor a link to one, but is needed for {path}",
-            f"on the host: `ls -la {seen.broken}`, then mount the missing volume or remove the entry",
+            f"on the host: `ls -la {seen.broken}`, then mount the missing volume; remove the entry only if "
+            "its data is lost",
         )
     if seen.read_only:
         return PreflightProblem(
@@ -725,7 +726,7 @@ def check_volumes_mounted(subject: PreflightSubject) -> PreflightProblem | None:
     for path, point in subject.get_fact(MissingVolumesFact(subject.needs.paths)).items():
         return PreflightProblem(
             f"{point} is in /etc/fstab but not mounted, so {path} would be on the wrong disk",
-            f"on the host: `mount {shlex.quote(point)}`, then restart the containers that were started without it",
+            f"on the host: `{late_mount_command(point, path)}`; then run kbpg apply-all",
         )
     return None
 

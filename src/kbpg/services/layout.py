@@ -24,6 +24,8 @@ KEEPALIVED = "keepalived"
 ETCD = "etcd"
 BRIDGE, RAFT_VOTER = "kbpg-consensus-bridge", "kbpg-raft-voter"
 """On the db hosts, only during a migration of the consensus store."""
+DATA_COPIER = "kbpg-move-data"
+"""On a db host, only while its data moves to another volume."""
 WAL_STREAM = "kbpg-wal-stream"
 QUERY_HISTORY = "kbpg-query-history"
 LOG_SHIPPER = "kbpg-log-shipper"
@@ -45,6 +47,8 @@ PROMETHEUS, ALERTMANAGER = "kbpg-prometheus", "kbpg-alertmanager"
 
 SHUTDOWN_UNIT = "kbpg-containers.service"
 """The systemd unit that stops the containers when the host shuts down."""
+SHUTDOWN_UNIT_DROP_INS = f"/etc/systemd/system/{SHUTDOWN_UNIT}.d"
+"""Has a file for each volume that the data was moved to."""
 PATRONI_STOP_TIMEOUT = 120
 """Seconds for a clean shutdown of PostgreSQL; `stop_patroni_container` counts them from its last progress.
 This is also an option of the container, so a change would replace it."""

@@ -297,7 +297,7 @@ class DiskFact(ShellFact[Disk]):
             'while [ ! -e "$p" ]; do [ -L "$p" ] && { say "$p"; exit 44; }; p=${p%/*}; p=${p:-/}; done; '
             '[ -d "$p" ] || { say "$p"; exit 44; }; '
             'say "$p"; stat -f -c "%a %S %d %c %T" "$p"; '
-            'm=$(stat -c %m "$p"); while read -r _ at _ options _; do [ "$at" = "$m" ] && o=$options; done '
+            'm=$(stat -c %m "$p/"); while read -r _ at _ options _; do [ "$at" = "$m" ] && o=$options; done '
             '</proc/mounts; say "$o"'
         )
 

@@ -1,4 +1,4 @@
-"""Find volumes for the cluster's directories that are listed in /etc/fstab but not mounted."""
+"""Compare the volumes that /etc/fstab lists with those that are mounted."""
 
 from __future__ import annotations
 
@@ -15,9 +15,19 @@ _SEPARATOR = "--- kbpg"
 
 
 @dataclass(frozen=True)
-class MissingVolumesFact(ShellFact[Mapping[str, str]]):
-    """The missing mount point above each of `paths` that has one."""
+class Mounts:
+    """A host's mount points, and some of its paths with symbolic links resolved."""
 
+    resolved: list[PurePosixPath]
+    at_boot: set[PurePosixPath]
+    mounted: set[PurePosixPath]
+
+    def volume_of(self, path: PurePosixPath) -> PurePosixPath | None:
+        return next((each for each in (path, *path.parents) if each in self.mounted), None)
+
+
+@dataclass(frozen=True)
+class MountsFact(ShellFact[Mounts]):
     paths: tuple[str, ...]
 
     @property
@@ -29,15 +39,38 @@ class MissingVolumesFact(ShellFact[Mapping[str, str]]):
             "cat /proc/self/mounts"
         )
 
-    def parse(self, output: Output) -> Mapping[str, str]:
+    def parse(self, output: Output) -> Mounts:
         resolved, fstab, mounts = output.stdout.split(f"\n{_SEPARATOR}\n")
-        missing = _parse_mount_points(fstab) - _parse_mount_points(mounts) - {PurePosixPath("/")}
+        paths = [PurePosixPath(real) for _, real in zip(self.paths, resolved.splitlines(), strict=True)]
+        return Mounts(paths, _parse_mount_points(fstab), _parse_mount_points(mounts))
+
+
+@dataclass(frozen=True)
+class MissingVolumesFact(ShellFact[Mapping[str, str]]):
+    """The missing mount point above each of `paths` that has one."""
+
+    paths: tuple[str, ...]
+
+    @property
+    def script(self) -> str:
+        return MountsFact(self.paths).script
+
+    def parse(self, output: Output) -> Mapping[str, str]:
+        mounts = MountsFact(self.paths).parse(output)
+        missing = mounts.at_boot - mounts.mounted - {PurePosixPath("/")}
         return {
             path: str(point)
-            for path, real in zip(self.paths, resolved.splitlines(), strict=True)
+            for path, real in zip(self.paths, mounts.resolved, strict=True)
             for point in sorted(missing)
-            if PurePosixPath(real).is_relative_to(point)
+            if real.is_relative_to(point)
         }
+
+
+def late_mount_command(point: str, path: str) -> str:
+    """Return a command that mounts the volume for `path`, and restarts the containers that run without it."""
+    running = 'docker ps --no-trunc --format "{{.ID}} {{.Mounts}}"'
+    affected = shlex.join(["grep", "-F", "-e", point, "-e", path])
+    return f"mount {shlex.quote(point)} && {running} | {affected} | cut -c-12 | xargs -r docker restart"
 
 
 def _parse_mount_points(table: str) -> set[PurePosixPath]:

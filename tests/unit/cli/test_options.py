@@ -160,6 +160,8 @@ def test_commands_with_limit_exist_and_list_it_in_help(capsys: Capture) -> None:
         ["plan", "--host", "db-1,db-9"],
         ["plan", "--host="],
         ["reboot", "--host="],
+        ["move-data", "--to", "mnt/data"],
+        ["move-data", "--to", "/mnt/data", "--host", "proxy-1"],
         ["reinit", "--host", "db-2", "--host", "db-3"],
         ["restore", "--to", "10m", "undo"],
         ["failover", "--to", "db-2", "fence"],

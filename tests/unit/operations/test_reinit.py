@@ -41,6 +41,7 @@ from kbpg.services.node_work import Activity, NodeWork, NodeWorkFact, Process
 from kbpg.services.patroni import CLONING_STATE, NodeStatus, StreamingReplica
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.state_file import RAFT_REBUILD_STATE
+from kbpg.services.volumes import MissingVolumesFact
 
 CONTEXT = context()
 PATHS = host_paths(CONTEXT)
@@ -62,6 +63,7 @@ class Cluster:
     """The host that has the state file of an unfinished Raft rebuild."""
     data: DataState = WHOLE
     record: str = RECORD
+    missing_volumes: dict[str, str] = field(default_factory=dict)
     started: list[str] = field(default_factory=lambda: [""])
     """The start time of db-2's postmaster at each poll. The last one repeats."""
     hosts: dict[str, FakeHost] = field(default_factory=dict)
@@ -90,6 +92,7 @@ class Cluster:
             watch._self.key: ((name != self.leader, "7"),) if up else NotKnown("no answer"),
             watch._room.key: (GB, self.free),
             watch._data.key: self.data,
+            MissingVolumesFact((PATHS.data_mount,)).key: self.missing_volumes,
             RAFT_REBUILD_STATE.fact(CONTEXT).key: FileState("0:0", 0o600, "", "{}")
             if name == self.rebuilding
             else None,
@@ -135,6 +138,14 @@ def test_data_is_moved_between_stop_and_start_and_kept(cluster: Cluster) -> None
     assert f"rm -rf {new}" in said
     assert new in cluster.hosts["db-2"].directories
     assert cluster.hosts["db-1"].journal == cluster.hosts["db-3"].journal == []
+
+
+def test_a_node_is_not_cloned_without_its_volume(cluster: Cluster) -> None:
+    cluster.data = DataState(PATHS.pgdata, present=False)
+    cluster.missing_volumes = {PATHS.data_mount: "/mnt/data"}
+    with pytest.raises(Refused, match="/mnt/data, which is not mounted"):
+        reinitialize(cluster.runtime(), "db-2")
+    assert cluster.did() == []
 
 
 def test_data_with_a_damaged_pg_control_is_identified_by_the_ownership_record(cluster: Cluster) -> None:

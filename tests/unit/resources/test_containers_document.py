@@ -226,7 +226,7 @@ def test_one_off_containers_are_equally_restricted() -> None:
     runs = [m for text in SOURCES.values() for m in re.findall(r'"docker", "run",[^\n\]]*', text)]
     # `docker run --detach` is a container that stays: ContainerSpec
     assert [line for line in runs if "ONE_OFF_OPTIONS" not in line and "--detach" not in line] == []
-    assert len(runs) == 12
+    assert len(runs) == 13
 
 
 def test_changed_connection_limit_does_not_recreate_the_container() -> None:

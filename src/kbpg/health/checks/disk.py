@@ -81,4 +81,4 @@ def _choose_remedy(
             "stop what is filling the disk first; use the reserve to drop data, or until the disk is enlarged"
         )
         return snapshot.format_ssh_command(host, "rm --", reserve), [advice]
-    return snapshot.format_ssh_command(host, "du -xhd 3", usage.path), []
+    return snapshot.format_ssh_command(host, "du -Hxhd 3", usage.path), []

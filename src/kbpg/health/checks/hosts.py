@@ -572,7 +572,7 @@ HOST_CHECKS = (
         "the host was reinstalled or replaced under the same name; the cluster runs without it until it is rebuilt",
         "{kbpg} apply-all",
         check_cluster_not_installed,
-        explained_by=("host-unreachable", "ssh-refused"),
+        explained_by=("host-unreachable", "ssh-refused", "volume-unmounted"),
     ),
     Check(
         "docker-down",
@@ -648,6 +648,7 @@ HOST_CHECKS = (
         "the data or backups on it are missing, and new files would go to the disk that holds the mount point",
         "mount it, then restart the containers on {host}",
         observe_preflight(preflight.check_volumes_mounted),
+        explained_by=("host-unreachable", "ssh-refused"),
     ),
     Check(
         "memory-promised",

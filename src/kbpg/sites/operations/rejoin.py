@@ -164,7 +164,9 @@ def list_kept_data(runtime: Runtime) -> dict[str, list[str]]:
     kept = {}
     for name in runtime.context.db_names_within_limit:
         host, mount = runtime.hosts[name], host_paths(runtime.context).data_mount
-        found = host.run(["find", mount, "-maxdepth", "1", "-name", f"pgdata{DIVERGED_SUFFIX}*", "-print0"])
+        found = host.run(
+            ["find", f"{mount}/", "-maxdepth", "1", "-name", f"pgdata{DIVERGED_SUFFIX}*", "-print0"]
+        )
         if directories := sorted(found.stdout.split("\0")[:-1]):
             links = [f"{each}/pg_tblspc" for each in directories]
             found = host.run(

@@ -1,0 +1,140 @@
+"""Move the data to other volumes. Each is a bind mount, which a lab host does not mount again when it boots."""
+
+import re
+import subprocess
+
+import pytest
+from tests.lab.faults import assert_kept, await_findings, primary_and_replicas, psql, write_row
+from tests.lab.harness import killed_on_exit
+from tests.lab.hints import Terminal
+from tests.lab.load import no_client_errors, writing
+from tests.lab.snapshots import BACKUP, TABLESPACES
+
+DATA = "/opt/keybuzz/postgres/data"
+DISKS = "/var/lib/docker/test-disks"
+MOVE = ("move-data", "--yes", "--to")
+
+
+@pytest.fixture
+def lab(cluster):
+    for name in ("one", "two"):
+        entry = f"{DISKS}/{name} /mnt/{name} none bind,nofail"
+        cluster.everywhere(
+            f"rm -rf {DISKS}/{name}; mkdir -p {DISKS}/{name} /mnt/{name}; "
+            f"echo '{entry}' >>/etc/fstab; mount /mnt/{name}"
+        )
+    yield cluster
+    cluster.everywhere(f"sed -i /test-disks/d /etc/fstab; umount -l /mnt/one /mnt/two; rm -rf {DISKS}; true")
+
+
+def move(lab, *words, code=0):
+    terminal = Terminal(lab)
+    terminal.run(" ".join(["kbpg", *MOVE, *words]), code)
+    return terminal.output
+
+
+def disk_in_use(lab, host, container="patroni"):
+    mount = lab.sh(host, f"docker exec {container} grep ' /var/lib/postgresql/data ' /proc/self/mountinfo")
+    return found[1] if (found := re.search(r"test-disks/(\w+)", mount)) else None
+
+
+def cut_power(lab, host):
+    for verb in ("kill", "start"):
+        subprocess.run(["docker", verb, f"kbpg-{host}"], check=True, capture_output=True)
+    lab.sh(host, "until test -s /run/sshd.pid; do sleep 0.1; done", timeout=180)
+
+
+def refuse_repairs_then_mount(lab, host):
+    finding = await_findings(lab, {(host, "volume-unmounted")})[host, "volume-unmounted"]
+    terminal = Terminal(lab)
+    terminal.run("kbpg apply-all --yes", code=1)
+    terminal.run("kbpg diagnose repair --yes", code=None)
+    terminal.run(f"kbpg reinit --yes --host {host}", code=1)
+    assert lab.sh(host, f"pgrep -x postgres; ls -A {DATA}/", check=False) == ""
+    lab.sh(host, finding["remedy"].split("`")[1], timeout=300)
+    terminal.run("kbpg apply-all --yes")
+    lab.await_streaming(90)
+
+
+@pytest.mark.layout("backup")
+def test_all_nodes_move_under_load_despite_interruptions(lab):
+    primary, first, second = primary_and_replicas(lab)
+    lab.everywhere(f"install -d -o 999 -g 999 -m 700 {TABLESPACES}/extra", lab.db)
+    psql(lab, primary, f"create tablespace extra location '{TABLESPACES}/extra'")
+    psql(lab, primary, "create table spaced tablespace extra as select 1 as n")
+    psql(lab, primary, "create table bulk as select generate_series(1, 500000)")
+    with no_client_errors(lab):
+        with killed_on_exit(lab.start(*MOVE, "/mnt/one", "--host", first)):
+            lab.until(lambda: "kbpg-move-data" in lab.containers(first), 60, "the copy runs")
+        lab.interrupt("move-data.start", *MOVE, "/mnt/one", "--host", first)
+        move(lab, "/mnt/one")
+    for host in lab.db:
+        assert disk_in_use(lab, host) == disk_in_use(lab, host, "pgbackrest") == "one"
+        assert psql(lab, host, "select count(*) from bulk, spaced") == "500000"
+        lab.sh(host, f"test -s {DATA}.old-*/pgdata/PG_VERSION && rm -r {DATA}.old-*")
+    assert lab.json(*MOVE, "/mnt/one") == {"moved": {}}
+    assert lab.kbpg("plan").code == 0
+
+    with writing(lab):
+        cut_power(lab, primary)
+        refuse_repairs_then_mount(lab, primary)
+        lab.sh(primary, "mount /mnt/two")
+        move(lab, "/mnt/two", "--host", primary)
+        assert disk_in_use(lab, primary) == "two"
+    lab.json("reinit", "--host", primary)
+
+    write_row(lab)
+    target = lab.one("haproxy-01", 6432, "select clock_timestamp()").isoformat()
+    psql(lab, lab.leader(), "drop table public.kept", "keybuzz")
+    assert lab.json("restore", "--to", target)["problems"] == {}
+    assert_kept(lab)
+    lab.json("destroy", "--with-data", "--force", "--keep-images", "--confirm", "keybuzz")
+    assert set(lab.everywhere(f"find {DISKS} -type f", (primary, first, second)).values()) == {""}
+
+
+def test_a_host_boots_without_its_volume(lab):
+    _, first, second = primary_and_replicas(lab)
+    with writing(lab):
+        lab.interrupt("move-data.link", *MOVE, "/mnt/one", "--host", first)
+        cut_power(lab, first)
+        assert "is not a mount point" in move(lab, "/mnt/one", "--host", first, code=1)
+        lab.apply()
+        assert disk_in_use(lab, first) is None
+        write_row(lab)
+        assert_kept(lab)
+        lab.sh(first, "mount /mnt/one")
+        move(lab, "/mnt/one", "--host", first)
+        assert disk_in_use(lab, first) == "one"
+
+        for point in ("/opt/keybuzz", DATA):
+            disk = f"{DISKS}/{point.rpartition('/')[2]}"
+            lab.sh(
+                second,
+                f"set -e; docker stop patroni; docker stop $(docker ps -q); mv {point} {disk}; "
+                f"mkdir {point}; echo '{disk} {point} none bind' >>/etc/fstab; docker start $(docker ps -aq)",
+                timeout=180,
+            )
+            refuse_repairs_then_mount(lab, second)
+    assert_kept(lab)
+
+
+@pytest.mark.layout("backup")
+def test_the_repository_moves(lab):
+    before = lab.json("backup", "list")["backups"]
+    old, new = "/opt/keybuzz/backup/repository", "/mnt/one/repository"
+    lab.sh(
+        "haproxy-01",
+        f"docker stop $(docker ps -q --filter volume={old}) && cp -aT {old} {new} && sync && diff -r {old} {new}",
+    )
+    lab.edit(backup={**BACKUP, "repositories": [{"type": "host", "path": new}]})
+    Terminal(lab).run("kbpg apply-all --yes")
+    lab.sh("haproxy-01", f"rm -r {old}")
+    assert len(lab.json("backup", "list")["backups"]) == len(before)
+    lab.json("backup", "check")
+
+
+@pytest.mark.layout("single")
+def test_clients_wait_while_the_only_node_moves(lab):
+    with no_client_errors(lab):
+        move(lab, "/mnt/one")
+    assert disk_in_use(lab, lab.db[0]) == "one"

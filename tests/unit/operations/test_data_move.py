@@ -1,0 +1,268 @@
+"""A move of real files, with the real scripts. Docker, the mount table and the cluster are simulated."""
+
+import importlib.util
+import os
+import subprocess
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from tests.fakes.failpoints import every_phase, killed_at
+from tests.fakes.small_cluster import DATABASES, context
+
+from kbpg.cluster.replicas import RoomFact
+from kbpg.engine.facts import Facts, FactStore, ShellFact
+from kbpg.engine.lock import HostLocks
+from kbpg.engine.model import Runtime
+from kbpg.errors import CommandTimeout, HostError, Refused
+from kbpg.hosts.host import Output
+from kbpg.local import bundled_file_path, load_host_script
+from kbpg.operations import data_copy, data_move
+from kbpg.operations.data_move import JOURNAL, MoveDataPhase
+from kbpg.services.layout import Layout
+from kbpg.services.machine import Disk, DiskFact
+
+pytestmark = pytest.mark.external
+NAME = DATABASES[0]
+
+
+@pytest.fixture
+def script(monkeypatch):
+    monkeypatch.setattr("sys.dont_write_bytecode", True)
+    spec = importlib.util.spec_from_file_location(
+        "script", bundled_file_path("templates") / "host/move_data.py"
+    )
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+def contents(directory):
+    return {
+        path.relative_to(directory): (
+            path.readlink()
+            if path.is_symlink()
+            else (path.is_file() and path.read_bytes(), path.stat().st_mode, path.stat().st_mtime_ns)
+        )
+        for path in directory.rglob("*")
+        if path.name != JOURNAL
+    }
+
+
+class Node:
+    """While it runs, it writes a row before each command, to the directory that it was started on."""
+
+    def __init__(self, root, script):
+        self.root, self.script = root, script
+        self.data = root / "postgres/data"
+        (self.data / "pgdata").mkdir(parents=True)
+        self.running_on, self.rows, self.others = self.data, 0, ""
+        self.answers = {data_move.AGENTS.key: {}}
+        for name in ("one", "two"):
+            (root / name).mkdir()
+            self.answers[DiskFact(f"{root}/{name}").key] = Disk(name, 1 << 40, None, "ext4")
+        for table in ("fstab", "mounts"):
+            self.list_in(table, "one", "two")
+        self.store = FactStore()
+        self.runtime = Runtime(
+            NAME, {NAME: self}, None, context(), Facts(self.store, NAME), self.refresh, print
+        )
+
+    def list_in(self, table, *names):
+        (self.root / table).write_text("".join(f"disk {self.root}/{name} ext4 rw\n" for name in names))
+
+    def connection_error(self):
+        return None
+
+    def refresh(self, queries):
+        for fact in queries[NAME]:
+            if fact.key in self.answers:
+                self.store.put(NAME, {fact.key: self.answers[fact.key]})
+            elif isinstance(fact, ShellFact):
+                text = fact.script.replace("/etc/", f"{self.root}/").replace("/proc/self/", f"{self.root}/")
+                self.store.put(
+                    NAME,
+                    {fact.key: fact.parse(Output(0, subprocess.check_output(["sh", "-c", text], text=True)))},
+                )
+
+    def stop(self, *_):
+        self.running_on = None
+
+    def run(self, argv, **_):
+        if self.running_on:
+            self.rows += 1
+            with (self.running_on / "pgdata/rows").open("a") as file:
+                file.write("x")
+        match argv:
+            case ["docker", "start", *_]:
+                self.running_on = self.running_on or self.data.resolve()
+            case ["docker", "ps", *_]:
+                return Output(0, self.others)
+            case ["docker", "run", *_]:
+                verb, *paths = argv[argv.index("-c") + 2 :]
+                try:
+                    getattr(self.script, verb)(*map(Path, paths))
+                except OSError as error:
+                    return Output(1, "", str(error))
+                self.answers.setdefault(data_copy.CopyFact.key, data_copy.CopyStatus(0, 0, ""))
+            case ["sh", "-c", text, *words, _]:
+                stubs = "mountpoint() { :; }; systemctl() { :; }; alias systemd-escape='echo v.mount; :'\n"
+                text = stubs + text.replace("/run/systemd/system", "/")
+                subprocess.run(["sh", "-c", text, *words, self.root / "unit.d"], check=True)
+            case ["rm", *_]:
+                subprocess.run(argv, check=True)
+        return Output(0, "")
+
+    def move(self, volume="one"):
+        moves = data_move.plan_moves(self.runtime, [NAME], f"{self.root}/{volume}")
+        data_move.start_interrupted_node(self.runtime, moves.get(NAME))
+        data_move.move_nodes(self.runtime, moves, HostLocks())
+        return moves.get(NAME)
+
+    def assert_runs_in(self, directory):
+        assert self.running_on == self.data.resolve()
+        assert self.running_on.parent == self.root / directory
+        assert (self.data / "pgdata/rows").stat().st_size == self.rows
+        assert not (self.data / JOURNAL).exists()
+
+
+@pytest.fixture
+def node(tmp_path, script, monkeypatch):
+    node = Node(tmp_path, script)
+    rollout = Mock(facts=(), plan_batches=lambda *_: [[NAME]])
+    monkeypatch.setattr(data_move, "OneNodeAtATime", lambda _: rollout)
+    monkeypatch.setattr(data_move, "try_checkpoint", Mock())
+    monkeypatch.setattr(data_move, "stop_patroni_container", node.stop)
+    for module in (data_move, data_copy):
+        monkeypatch.setattr(module, "host_paths", lambda _: Layout(str(tmp_path)))
+    return node
+
+
+@every_phase(MoveDataPhase)
+def test_an_interrupted_move_is_resumed(node, phase):
+    with killed_at(phase, [node]):
+        node.move()
+    assert (node.data / "pgdata/rows").stat().st_size == node.rows
+    node.move()
+    node.assert_runs_in("one")
+    assert (node.root / "unit.d/v.mount.conf").read_text() == "[Unit]\nAfter=v.mount\n"
+
+
+def test_every_move_keeps_its_old_data_until_the_cluster_is_destroyed(node):
+    kept = [Path(node.move(volume).kept) for volume in ("one", "two", "one")]
+    node.assert_runs_in("one")
+    assert len({(each / "pgdata/rows").read_text() for each in (*kept, node.data)}) == 4
+    removal = load_host_script("remove-linked-data.sh")
+    subprocess.run(["sh", "-c", removal, "remove", node.data, node.root / "unit.d"], check=True)
+    assert not [*node.root.glob("*/kbpg-data-*/*"), *node.root.glob("unit.d/*")]
+
+
+@pytest.mark.parametrize(
+    ("prepare", "message"),
+    [
+        (lambda node: node.list_in("mounts"), "is not a mount point"),
+        (lambda node: node.list_in("fstab"), "would not be mounted at boot"),
+        (lambda node: node.list_in("mounts", "one", "postgres/data"), "data is a mount point"),
+        (
+            lambda node: node.list_in("mounts", "one", "postgres/data/pgdata/pg_wal"),
+            "pg_wal is a mount point",
+        ),
+        (lambda node: (node.data / "pgdata").rmdir(), "has no data"),
+        (lambda node: node.answers.update({RoomFact("", str(node.data)).key: (1 << 60, 0)}), "are needed"),
+        (
+            lambda node: node.answers.update({DiskFact(f"{node.root}/one").key: Disk("", kind="tmpfs")}),
+            "in memory",
+        ),
+    ],
+)
+def test_refusals(node, prepare, message):
+    prepare(node)
+    with pytest.raises(Refused, match=message):
+        node.move()
+    assert not list((node.root / "one").iterdir())
+
+
+def test_a_reinstalled_host_does_not_overwrite_its_earlier_data(node):
+    node.move()
+    node.data.unlink()
+    (node.data / "pgdata").mkdir(parents=True)
+    with pytest.raises(Refused, match="earlier installation"):
+        node.move()
+
+
+def test_data_in_use_is_not_replaced(node):
+    node.others = "stranger\n"
+    with pytest.raises(Refused, match="stranger"):
+        node.move()
+    node.assert_runs_in("postgres")
+
+
+def test_the_node_keeps_its_old_data_if_the_rename_fails(node, script):
+    flag, script.RENAME_EXCHANGE = script.RENAME_EXCHANGE, 1 << 20
+    with pytest.raises(Refused, match="could not replace"):
+        node.move()
+    node.assert_runs_in("postgres")
+    script.RENAME_EXCHANGE = flag
+    node.move()
+    node.assert_runs_in("one")
+
+
+def test_the_node_stays_stopped_while_the_rename_may_still_happen(node, script):
+    script.link = Mock(side_effect=CommandTimeout(NAME, "timed out"))
+    with pytest.raises(CommandTimeout):
+        node.move()
+    assert node.running_on is None
+
+
+@pytest.mark.parametrize(
+    ("output", "message"),
+    [
+        (Output(0, "true 0\n5\n"), "no progress"),
+        (Output(0, "false 1\n5\n", "No space left"), "No space left"),
+        (Output(0, "false 137\n"), "exit code 137"),
+        (Output(1, "", "No such object"), "No such object"),
+    ],
+)
+def test_a_failed_copy_is_not_used(node, clock, output, message):
+    node.answers[data_copy.CopyFact.key] = data_copy.CopyFact().parse(output)
+    with pytest.raises(HostError, match=message):
+        node.move()
+    node.assert_runs_in("postgres")
+
+
+def test_a_copy_that_reads_back_differently_is_not_used(node, script):
+    script.sync = lambda path: path.is_file() and path.write_text("damaged")
+    with pytest.raises(Refused, match="does not contain what was written"):
+        node.move()
+    node.assert_runs_in("postgres")
+
+
+@pytest.mark.parametrize("settled", [False, True])
+def test_a_repeated_copy_skips_only_files_that_had_settled_and_are_unchanged(tmp_path, script, settled):
+    source, target = tmp_path / "source", tmp_path / "target"
+    for directory in (source / "was-directory", target):
+        directory.mkdir(parents=True)
+    (target / JOURNAL).touch()
+    script.CHUNK_SIZE = 4
+    script.SETTLED_AFTER = float("-inf" if settled else "inf")
+    for name in ("same", "longer", "shorter", "removed", "edited", "damaged"):
+        (source / name).write_text("0123456789")
+    (source / "tablespace").symlink_to("/elsewhere")
+    script.copy(source, target)
+
+    (source / "longer").write_text("0123456789abc")
+    (source / "shorter").write_text("01")
+    (source / "removed").unlink()
+    (source / "was-directory").rmdir()
+    (source / "was-directory").touch()
+    for path in (source / "edited", target / "damaged"):
+        before = path.stat()
+        path.write_text("01234x6789")
+        while (
+            path.stat().st_mtime_ns != before.st_mtime_ns
+        ) or path.stat().st_ctime_ns == before.st_ctime_ns:
+            os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    script.read_checksum = Mock(wraps=script.read_checksum)
+    script.copy(source, target)
+    assert contents(target) == contents(source)
+    assert script.read_checksum.call_count == (5 if settled else 6)
