@@ -60,6 +60,11 @@ def member_disk(**values):
     return apply
 
 
+def unmounted_volume(scenario):
+    fact = status_queries(scenario.context, ()).volumes
+    scenario.say("db-3", fact, dict.fromkeys(fact.paths, "/opt"))
+
+
 def no_quorum(scenario):
     for name in scenario.context.db_names:
         scenario.change(name, scenario.ask.member, has_quorum=False)
@@ -82,6 +87,7 @@ FAULTS = {
     "hung disk": (change("db-1", "node", progress=ProbeReport("disk", 9)), "primary-stalled", BOTH),
     "hung receiver": (change("db-3", "node", progress=ProbeReport("receiver", 9)), "node-stalled", OTHER),
     "failing thread": (change("db-3", "node", progress=FAILING_THREAD), "patroni-thread-failing", NONE),
+    "unmounted volume": (unmounted_volume, "volume-unmounted", NONE),
     "lock queue": (change("db-1", "postgres", lock_waiters=9), "lock-queue", NONE),
     "no connections": (change("db-1", "postgres", connections=(565, 565)), "connections-full", NONE),
     "leak": (lambda s: s.say("proxy-1", DirectUsageFact(8404), LEAK), "direct-connections-full", NONE),

@@ -13,11 +13,13 @@ from kbpg.hosts.sql import Login
 from kbpg.inventory.types import STREAM_ROLE
 from kbpg.services.consensus import consensus_store
 from kbpg.services.haproxy import DirectUsageFact, HaproxyFact
+from kbpg.services.layout import host_paths
 from kbpg.services.machine import DiskFact
 from kbpg.services.patroni import ClusterFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact, console_login
 from kbpg.services.quorum import MemberFact
 from kbpg.services.virtual_ip import AddressesFact
+from kbpg.services.volumes import MissingVolumesFact
 
 LOCK_WAIT_SECONDS = 5
 """A longer wait for a lock counts as queueing. Advisory locks, and waits of CONCURRENTLY commands, do not."""
@@ -138,6 +140,7 @@ class AssessmentQueries:
     pgbouncer_port: PortFact | None = None
     direct: DirectUsageFact | None = None
     member_disk: DiskFact | None = None
+    volumes: MissingVolumesFact | None = None
 
     @classmethod
     def for_nodes(cls, context: Context) -> AssessmentQueries:
@@ -151,6 +154,7 @@ class AssessmentQueries:
     def for_cluster(cls, context: Context) -> AssessmentQueries:
         """Return all queries except the port tests, which a caller that logs in through those ports does not need."""
         inventory = context.inventory
+        paths = host_paths(context)
         return replace(
             cls.for_nodes(context),
             cluster=ClusterFact(inventory.ports.patroni),
@@ -158,11 +162,12 @@ class AssessmentQueries:
             direct=DirectUsageFact(inventory.ports.stats),
             pooler=PoolerFact(console_login(context)),
             addresses=AddressesFact() if inventory.cluster.virtual_ip else None,
+            volumes=MissingVolumesFact((paths.data_mount, paths.base)),
         )
 
     @property
     def db_host_facts(self) -> tuple[Fact[object], ...]:
-        facts = (self.node, self.member, self.postgres, self.cluster, self.member_disk)
+        facts = (self.node, self.member, self.postgres, self.cluster, self.member_disk, self.volumes)
         return tuple(fact for fact in facts if fact)
 
     def by_host(self, context: Context) -> FactsByHost:

@@ -92,6 +92,7 @@ class StateReader:
             lock_waiters=self._postgres[leader].lock_waiters if leader in self._postgres else 0,
             blocked_sessions=self._postgres[leader].blocked_sessions if leader in self._postgres else 0,
             pool_size=inventory.pgbouncer.pool_size,
+            missing_volumes=self._values(self._ask.volumes, self._context.db_names),
             damaged_nodes=tuple(name for name in self._context.db_names if damaged_pages(self._facts, name)),
         )
 

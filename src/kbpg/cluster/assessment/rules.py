@@ -85,11 +85,15 @@ def _patroni_problems(state: ClusterState) -> Iterable[Problem]:
 # --- Data ---
 
 
+VOLUME_UNMOUNTED = ProblemKind(("volume-unmounted",))
 PAGES_DAMAGED = ProblemKind(("checksum-failure",))
 """It blocks no restart, because the repair may need a switchover."""
 
 
 def _data_problems(state: ClusterState) -> Iterable[Problem]:
+    for name, missing in state.missing_volumes.items():
+        for point in sorted(set(missing.values())):
+            yield Problem(VOLUME_UNMOUNTED, name, f"{point} is not mounted on {name}")
     for name in state.damaged_nodes:
         yield Problem(PAGES_DAMAGED, name, f"{name} has damaged data pages")
 

@@ -157,6 +157,8 @@ class ClusterState:
     lock_waiters: int = 0
     blocked_sessions: int = 0
     pool_size: int = 1
+    missing_volumes: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    """By node: the result of `MissingVolumesFact`."""
     damaged_nodes: tuple[str, ...] = ()
     """Those with a data page that is known to be invalid."""
     source_nodes: tuple[str, ...] = ()
