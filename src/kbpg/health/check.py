@@ -12,7 +12,7 @@ from kbpg.engine.model import Impact
 from kbpg.health.finding import Action, Finding, Repair, Severity
 from kbpg.health.snapshot import UNEXPECTED_RESPONSE, Snapshot
 
-HOST_FAULT = ("host-unreachable", "ssh-refused", "host-empty", "docker-down")
+HOST_FAULT = ("host-unreachable", "ssh-refused", "host-empty", "docker-down", "volume-unmounted")
 """Findings that explain any other finding on the same host."""
 CONTAINER_FAULT = (
     *HOST_FAULT,

@@ -205,6 +205,12 @@ def test_one_fault_does_not_hide_another(names, refused_restarts):
     assert refused_restarts(scenario) >= FAULTS[names[0]][2] | FAULTS[names[1]][2]
 
 
+def test_unmounted_volume_explains_the_other_faults_of_its_host():
+    scenario = broken(unmounted_volume, answer("db-3", "node", TIMEOUT))
+    faults = [each.id for each in scenario.diagnose().findings if each.host == "db-3"]
+    assert faults == ["volume-unmounted"]
+
+
 def test_standby_that_is_not_synchronous_yet_only_delays_restarts(refused_restarts):
     scenario = broken(standbys("quorum", "async"))
     assert set(verdicts(scenario, scenario.diagnose()).values()) == {True}
