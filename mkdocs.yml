@@ -55,6 +55,7 @@ nav:
       - tls.md
       - access.md
       - firewall.md
+      - disk-encryption.md
   - Concepts:
       - concepts.md
       - health.md

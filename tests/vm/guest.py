@@ -14,6 +14,7 @@ IMAGE = "kbpg-lab-vm"
 CONTAINER = f"{PREFIX}vm"
 HOST_KEY = "/guest/etc/ssh/ssh_host_ed25519_key.pub"
 BOOT_TIMEOUT = 600
+BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
 BASE = "/opt/keybuzz"
 
 
@@ -64,23 +65,27 @@ class Guest:
     def fingerprint(self):
         return docker("exec", CONTAINER, "ssh-keygen", "-lf", HOST_KEY).split()[1]
 
-    def sh(self, script, *, check=True, timeout=300):
+    @property
+    def ssh(self):
         options = [f"-oUserKnownHostsFile={self.known_hosts}", "-oBatchMode=yes", "-oConnectTimeout=20"]
-        argv = [
-            "ssh",
-            "-F/dev/null",
-            "-i",
-            self.directory / SSH_KEY_FILE,
-            *options,
-            f"root@{self.address}",
-            script,
-        ]
+        return ["ssh", "-F/dev/null", "-i", str(self.directory / SSH_KEY_FILE), *options]
+
+    def sh(self, script, *, check=True, timeout=300):
+        argv = [*self.ssh, f"root@{self.address}", script]
         done = subprocess.run(argv, input="", capture_output=True, text=True, timeout=timeout, check=False)
         assert not check or done.returncode == 0, f"{script}: {done.stdout}{done.stderr}"
         return done.stdout.strip()
 
     def await_boot(self):
         Lab.until(lambda: self.sh("echo up", check=False) == "up", BOOT_TIMEOUT, "SSH on the guest")
+
+    def reboot(self):
+        boot = self.sh(BOOT_ID)
+        self.sh("systemctl reboot", check=False)
+        Lab.until(
+            lambda: self.sh(BOOT_ID, check=False) not in ("", boot), BOOT_TIMEOUT, "a reboot", interval=5
+        )
+        self.sh("systemctl is-system-running --wait", check=False)
 
     @contextmanager
     def powered_off(self):

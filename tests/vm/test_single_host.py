@@ -14,7 +14,7 @@ import pytest
 import yaml
 from pytest_socket import socket_allow_hosts
 from tests.lab.harness import ENVIRONMENT, KBPG, Lab
-from tests.vm.guest import BOOT_TIMEOUT, Guest
+from tests.vm.guest import BOOT_ID, Guest
 
 from kbpg.lab.docker import choose_subnet, docker, subnets_in_use
 from kbpg.lab.images import PGVECTOR_VERSION, PYTHON, detect_build_settings, ensure_base_images
@@ -25,7 +25,6 @@ pytestmark = [pytest.mark.docker, pytest.mark.vm, pytest.mark.ordered, pytest.ma
 NETWORK = "kbpg-single-host"
 NAME = "db-1"
 PGBOUNCER, POSTGRESQL = 6432, 5434
-BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
 UNITS = "docker chrony kbpg-firewall kbpg-containers"
 
 
@@ -44,12 +43,12 @@ def guest(tmp_path_factory):
         docker("network", "rm", NETWORK)
 
 
-def kbpg(guest, *words):
+def kbpg(guest, *words, fails=False):
     argv = [*KBPG, "--json", "--yes", *words]
     done = subprocess.run(
         argv, cwd=guest.directory, env=ENVIRONMENT, capture_output=True, text=True, timeout=1800, check=False
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert bool(done.returncode) == fails, done.stdout + done.stderr
     return json.loads(done.stdout)
 
 
@@ -112,10 +111,7 @@ def test_prepare(guest):
 
 
 def test_preparation_survives_a_reboot(guest):
-    boot = guest.sh(BOOT_ID)
-    guest.sh("systemctl reboot", check=False)
-    Lab.until(lambda: guest.sh(BOOT_ID, check=False) not in ("", boot), BOOT_TIMEOUT, "a reboot", interval=5)
-    guest.sh("systemctl is-system-running --wait", check=False)
+    guest.reboot()
     assert_prepared(guest)
     assert set(kbpg(guest, "step", "01")["counts"]) == {"ok"}
 

@@ -7,7 +7,7 @@ RUN apt-get update \
 # The guest has no route out, so its package archive is a directory. It offers one upgrade.
 WORKDIR /srv/debs
 RUN apt-get install -y --download-only --no-install-recommends -o Dir::Cache::archives=/srv/debs \
-      apparmor chrony docker.io docker-cli nftables \
+      apparmor chrony cryptsetup docker.io docker-cli nftables systemd-cryptsetup \
  && mkdir -p /tmp/marker/DEBIAN \
  && for version in 1 2; do \
       printf 'Package: upgrade-marker\nVersion: %s\nArchitecture: all\nMaintainer: none\nDescription: none\n' $version \
