@@ -123,12 +123,12 @@ def test_the_repository_moves(lab):
     before = lab.json("backup", "list")["backups"]
     old, new = "/opt/keybuzz/backup/repository", "/mnt/one/repository"
     lab.sh(
-        "haproxy-01",
+        lab.proxies[-1],
         f"docker stop $(docker ps -q --filter volume={old}) && cp -aT {old} {new} && sync && diff -r {old} {new}",
     )
     lab.edit(backup={**BACKUP, "repositories": [{"type": "host", "path": new}]})
     Terminal(lab).run("kbpg apply-all --yes")
-    lab.sh("haproxy-01", f"rm -r {old}")
+    lab.sh(lab.proxies[-1], f"rm -r {old}")
     assert len(lab.json("backup", "list")["backups"]) == len(before)
     lab.json("backup", "check")
 
