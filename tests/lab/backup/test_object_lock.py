@@ -20,6 +20,7 @@ BUCKET = "kb-backups"
 RESTORE_TEST = """
 echo '{"repository": 2}' | docker exec -i pgbackrest python3 /etc/pgbackrest/backup.py start-job test
 """
+READ_BACKUP_KEY = "grep cipher-pass /opt/keybuzz/backup/repo1.conf"
 FORBIDDEN = (
     f"mc rm --recursive --force --versions store/{BUCKET}",
     f"mc rm --recursive --force --versions --bypass store/{BUCKET}",
@@ -125,6 +126,7 @@ def test_every_archived_row_survives_a_stolen_key(cluster, clone):
     examples = {"2026-12-24 08:30": repository_time(), "../old/inventory.yaml": str(cluster.inventory)}
 
     stolen = cluster.sh(DB[0], "sed -n 's/^repo2-s3-key.*=//p' /opt/keybuzz/backup/repo2.conf").split()
+    backup_key = cluster.sh(DB[0], READ_BACKUP_KEY)
     ruin_the_bucket(server, stolen)
     cluster.erase(*DB, PROXY)
     cluster.sh(REPOSITORY_HOST, f"docker rm -f haproxy pgbouncer pgbackrest; rm -r {REPOSITORY}")
@@ -143,7 +145,7 @@ def test_every_archived_row_survives_a_stolen_key(cluster, clone):
 
     clone.assert_rows_on_every_node(table, list(range(1, 1001)))
     assert not clone.accepted(cluster.logins())
-    assert clone.credentials["BACKUP_KEY"] != cluster.credentials["BACKUP_KEY"]
+    assert clone.sh(DB[0], READ_BACKUP_KEY) != backup_key
     clone.insert(table, 1001)
     assert clone.restored_rows(table, "latest") == list(range(1, 1002))
     await_protection(clone)
