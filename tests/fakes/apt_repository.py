@@ -45,7 +45,8 @@ class AptRepository:
         for path, text in {"DEBIAN/control": control, **files}.items():
             _write(self.directory / name / path, text)
         package = self.directory / f"www/{name}.deb"
-        subprocess.run(["dpkg-deb", "--build", self.directory / name, package], check=True)
+        if not package.exists():  # another suite lists it with its checksum
+            subprocess.run(["dpkg-deb", "--build", self.directory / name, package], check=True)
         content = package.read_bytes()
         digest = hashlib.sha256(content).hexdigest()
         return f"{control}Filename: {package.name}\nSize: {len(content)}\nSHA256: {digest}\n\n"
