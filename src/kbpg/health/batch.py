@@ -17,6 +17,7 @@ from kbpg.services.path_mtu import has_narrow_path
 from kbpg.services.patroni import NodeFact
 from kbpg.services.pgbouncer import PoolerFact
 from kbpg.services.quorum import ConsensusMember, MemberFact
+from kbpg.services.virtual_ip import ClientQueryFact
 from kbpg.wait import Poll
 
 QUERY_TIMEOUT = 5.0
@@ -103,18 +104,23 @@ def query_hosts(
 def _overdue_queries(seen: Facts, wanted: FactsByHost) -> FactsByHost:
     """Return the queries that timed out. SQL is left out while a pause or a missing primary holds it."""
     overdue = {name: timed_out_queries(seen, name, facts) for name, facts in wanted.items()}
-    for name, facts in wanted.items():
-        if _is_pooler_paused(seen, name, facts):
-            overdue[name] = [
-                fact for fact in overdue[name] if not (isinstance(fact, SqlFact) and fact.pooled)
-            ]
+    paused = [name for name, facts in wanted.items() if _is_pooler_paused(seen, name, facts)]
+    for name in wanted:
+        overdue[name] = [fact for fact in overdue[name] if not _may_be_held(fact, name, paused)]
     nodes = [(name, fact) for name, facts in wanted.items() for fact in facts if isinstance(fact, NodeFact)]
     has_primary = any((node := seen.get_or_none(fact, name)) and node.is_primary for name, fact in nodes)
     if has_primary or any(fact in overdue[name] for name, fact in nodes):
         return overdue
     return {
-        name: [fact for fact in facts if not isinstance(fact, SqlFact)] for name, facts in overdue.items()
+        name: [fact for fact in facts if not isinstance(fact, SqlFact | ClientQueryFact)]
+        for name, facts in overdue.items()
     }
+
+
+def _may_be_held(fact: Fact[object], host: str, paused_proxies: Sequence[str]) -> bool:
+    if isinstance(fact, ClientQueryFact):  # any proxy may have the virtual IP address
+        return bool(paused_proxies)
+    return isinstance(fact, SqlFact) and fact.pooled and host in paused_proxies
 
 
 def _is_pooler_paused(seen: Facts, host: str, facts: Sequence[Fact[object]]) -> bool:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, Fact, Facts, NotConnected, NotKnown, ShellFact
+from kbpg.engine.gather import POOLED_TIMEOUT
 from kbpg.hosts import sql
 from kbpg.hosts.host import Output, Reader
 from kbpg.hosts.sql import Login
@@ -64,7 +65,7 @@ class ClientQueryFact(CallFact[str]):
             with (
                 reader.forward_port(self.login.port, address=self.address) as port,
                 sql.connect_via_local_port(reader, self.login, port, named=False) as connection,
-                sql.disconnect_after(connection, CONNECT_TIMEOUT),
+                sql.disconnect_after(connection, max(POOLED_TIMEOUT, reader.min_timeout)),
             ):
                 connection.execute(sql.PING)
         except (psycopg.Error, OSError) as error:

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import io
+import select
+import socket
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import Any
@@ -36,6 +39,7 @@ from kbpg.services.path_mtu import PathMtuFact
 from kbpg.services.patroni import NodeFact
 from kbpg.services.pgbouncer import PgBouncerStatus, PoolerFact
 from kbpg.services.quorum import ConsensusMember
+from kbpg.services.virtual_ip import ClientQueryFact
 
 NEVER = 1e9
 
@@ -122,9 +126,10 @@ def test_a_query_that_hangs_on_a_slow_host_is_still_hung(clock: Clock) -> None:
 
 
 @pytest.mark.parametrize(("state", "is_awaited"), [({}, True), ({"paused": "yes"}, False)])
-def test_a_query_that_a_paused_pgbouncer_holds_is_not_awaited(state, is_awaited):
+@pytest.mark.parametrize("query_as", [WritableSessionFact, lambda login: ClientQueryFact("127.0.0.1", login)])
+def test_a_query_that_a_paused_pgbouncer_holds_is_not_awaited(query_as, state, is_awaited):
     login = Login("app", Secret("password"), "app", 6432)
-    held = WritableSessionFact(login)
+    held = query_as(login)
     results = {
         NodeFact(8008): SimpleNamespace(is_primary=True),
         PoolerFact(login): PgBouncerStatus(state=state),
@@ -134,6 +139,21 @@ def test_a_query_that_a_paused_pgbouncer_holds_is_not_awaited(state, is_awaited)
     store.put("db-1", {fact.key: result for fact, result in results.items()})
     overdue = _overdue_queries(Facts(store, "db-1"), {"db-1": list(results)})
     assert (held in overdue["db-1"]) == is_awaited
+
+
+@pytest.mark.slow
+def test_a_query_through_the_virtual_ip_address_may_wait_for_a_slow_server_login(monkeypatch):
+    client, server = socket.socketpair()
+
+    def execute(query):
+        if select.select([client], [], [], 2)[0]:
+            raise OSError("disconnected")
+
+    connection = SimpleNamespace(fileno=client.fileno, execute=execute)
+    monkeypatch.setattr("kbpg.hosts.sql.connect_via_local_port", lambda *_, **__: nullcontext(connection))
+    reader = SimpleNamespace(min_timeout=0, forward_port=lambda port, address: nullcontext(port))
+    with client, server:
+        assert ClientQueryFact("127.0.0.1", Login("app", Secret("password"), "app", 6432)).fetch(reader) == ""
 
 
 def test_waiting_ends_although_answers_keep_arriving(clock: Clock) -> None:
