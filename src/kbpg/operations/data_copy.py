@@ -29,8 +29,8 @@ class CopyStatus:
     error: str
 
 
+@dataclass(frozen=True)
 class CopyFact(ShellFact[CopyStatus]):
-    key = "data copy"
     live = True
     script = (
         f"docker inspect --format '{{{{.State.Running}}}} {{{{.State.ExitCode}}}}' {DATA_COPIER} && "

@@ -86,9 +86,8 @@ def _plan_move(runtime: Runtime, volume: str) -> Move | None:
                 f"cannot move the data of {host}: {point} is a mount point",
                 hint="enlarge that volume, or replace it: see docs/storage.md",
             )
-    name = hashlib.sha256(f"{runtime.context.inventory.cluster.name} {host} {source}".encode()).hexdigest()[
-        :8
-    ]
+    identity = f"{runtime.context.inventory.cluster.name} {host} {source}"
+    name = hashlib.sha256(identity.encode()).hexdigest()[:8]
     target = str(PurePosixPath(volume, f"kbpg-data-{name}"))
     entries = _read(runtime, ListingFact(target))
     if entries and JOURNAL not in entries:
