@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import dataclasses
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 from tests.fakes.small_cluster import context
 
 from kbpg.cluster.assessment.queries import PortFact, PostgresStatus, ReplicationConnection
+from kbpg.cluster.assessment.rules import saturated_pools
+from kbpg.cluster.assessment.state import PoolStatus
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore, FactTimeout, LoginRejected, NotKnown
 from kbpg.engine.model import CLUSTER
@@ -136,6 +139,12 @@ def test_a_healthy_cluster() -> None:
         "PgBouncer clients are waiting on px-1",
         "PgBouncer clients are waiting on px-2",
     ]
+
+
+@pytest.mark.parametrize(("logins", "seconds", "is_saturated"), [(0, 2, True), (1, 2, False), (1, 6, True)])
+def test_a_pool_gets_time_to_open_a_connection(logins, seconds, is_saturated):
+    pool = PoolStatus("app", "app", 0, 1, 0, logins, seconds, servers_logging_in=logins)
+    assert bool(saturated_pools(SimpleNamespace(pools=[pool]))) == is_saturated
 
 
 def test_lag_is_taken_only_from_the_primary() -> None:

@@ -323,6 +323,7 @@ def _parse_pools(console: PgBouncerStatus) -> tuple[PoolStatus, ...]:
             _sum_columns(rows, "sv_active", "sv_active_cancel", "sv_being_canceled"),
             _sum_columns(rows, "sv_idle", "sv_used", "sv_tested", "sv_login"),
             max(map(_longest_wait, rows)),
+            _sum_columns(rows, "sv_login"),
         )
         for (database, user), rows in by_pool.items()
         if database != "pgbouncer"

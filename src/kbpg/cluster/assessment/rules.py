@@ -372,6 +372,8 @@ def _membership_problems(state: ClusterState) -> Iterable[Problem]:
 
 MAX_CLIENT_WAIT_SECONDS = 1.0
 """Seconds that a client may wait for a server connection; with a large enough pool it waits milliseconds."""
+MAX_LOGIN_WAIT_SECONDS = 5.0
+"""The same while the pool opens a connection. On busy hosts, kbpg's own probes wait seconds for that."""
 _PORT_REFUSES = "its port refuses connections"
 _PORT_TIMED_OUT = f"connecting to its port timed out after {PORT_CONNECT_TIMEOUT:g} s"
 
@@ -432,9 +434,12 @@ def _pgbouncer_problems(proxy: ProxyStatus) -> Iterable[Problem]:
 
 
 def saturated_pools(proxy: ProxyStatus) -> list[PoolStatus]:
-    return [
-        p for p in proxy.pools or () if p.clients_waiting and p.max_wait_seconds >= MAX_CLIENT_WAIT_SECONDS
-    ]
+    return [pool for pool in proxy.pools or () if _waits_too_long(pool)]
+
+
+def _waits_too_long(pool: PoolStatus) -> bool:
+    limit = MAX_LOGIN_WAIT_SECONDS if pool.servers_logging_in else MAX_CLIENT_WAIT_SECONDS
+    return pool.clients_waiting > 0 and pool.max_wait_seconds >= limit
 
 
 def _virtual_ip_problems(found: VirtualIpStatus) -> Iterable[Problem]:

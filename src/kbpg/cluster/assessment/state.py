@@ -69,6 +69,7 @@ class PoolStatus:
     servers_active: int
     servers_idle: int
     max_wait_seconds: float
+    servers_logging_in: int = 0
 
 
 @dataclass(frozen=True)
