@@ -21,16 +21,16 @@ from pathlib import Path
 from random import Random
 from typing import Any, cast
 
-from kbpg.agent.codec import to_json
-from kbpg.agent.protocol import Reply, Request
-from kbpg.history.agent.commands import build_handlers
-from kbpg.history.agent.messages import ListContents, StatementFilter
-from kbpg.history.agent.minute import Counters, Minute, Wait
-from kbpg.history.agent.model import DAY, HOUR, MINUTE, Statement, TimeRange
-from kbpg.history.agent.retention import MAX_AGE
-from kbpg.history.agent.store import MB, Store
 from kbpg.history.services.reader import History
 from kbpg.inventory.query_history import QueryHistory
+from kbpg.on_host.codec import to_json
+from kbpg.on_host.history.commands import build_handlers
+from kbpg.on_host.history.messages import ListContents, StatementFilter
+from kbpg.on_host.history.minute import Counters, Minute, Wait
+from kbpg.on_host.history.model import DAY, HOUR, MINUTE, Statement, TimeRange
+from kbpg.on_host.history.retention import MAX_AGE
+from kbpg.on_host.history.store import MB, Store
+from kbpg.on_host.protocol import Reply, Request
 
 NODES = ["db-1", "db-2"]
 END = 20_000 * DAY + 12 * HOUR

@@ -12,9 +12,9 @@ import timeit
 from collections.abc import Callable
 from unittest.mock import patch
 
-from kbpg.history.agent import scrub
-from kbpg.log_parsing import entries
-from kbpg.log_parsing.lines import EPOCH, LogLine
+from kbpg.on_host.history import scrub
+from kbpg.on_host.log_parsing import entries
+from kbpg.on_host.log_parsing.lines import EPOCH, LogLine
 
 PREFIX = "2026-12-31 18:49:50.553 UTC [828] (client backend) shop\t"
 ORDINARY_ENTRIES = f"""{PREFIX}LOG:  connection authorized: user=app database=shop application_name=shop

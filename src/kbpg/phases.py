@@ -127,7 +127,7 @@ def _kill() -> None:
 def list_failpoints() -> dict[str, Phase]:
     """Return the phases of all operations, by failpoint. This imports every module that runs on the controller."""
     for module in pkgutil.walk_packages(kbpg.__path__, "kbpg."):
-        if ".agent." not in module.name and ".node." not in module.name:
+        if ".on_host." not in module.name:
             importlib.import_module(module.name)
     return {phase.failpoint: phase for operation in Phase.__subclasses__() for phase in operation}
 

@@ -1,6 +1,7 @@
-"""Start the backup agent (src/kbpg/backup/agent) from the zip file next to this one.
+"""Start the backup agent (src/kbpg/on_host/backup) from the zip file next to this one.
 
 It is unpacked once per container, because Python caches no bytecode for a zip file.
+The module that is imported below exists only in that file, under the same name in every release.
 """
 
 import contextlib
@@ -19,6 +20,6 @@ if not unpacked.exists():
             new.rename(unpacked)
 sys.path.insert(0, str(unpacked))
 
-from kbpg.backup.agent.commands import main  # noqa: E402
+from kbpg.backup.agent.commands import main  # type: ignore[import-untyped]  # noqa: E402
 
 sys.exit(main())

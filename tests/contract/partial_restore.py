@@ -9,8 +9,8 @@ import pytest
 from tests.contract.postgresql import Servers
 from tests.fakes.agent_host import SETTINGS
 
-from kbpg.backup.agent import cluster, host, instance, partial
-from kbpg.backup.agent.messages import Loaded, Selection
+from kbpg.on_host.backup import cluster, host, instance, partial
+from kbpg.on_host.backup.messages import Loaded, Selection
 
 TARGET = "restored_20261224t083000"
 

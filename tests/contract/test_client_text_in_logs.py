@@ -9,7 +9,7 @@ from tests.unit.logs.test_log_parsing import PATRONI, SERVER, entries
 from kbpg.cluster.startup import FailedStartsFact
 from kbpg.health.queries import _LOG_MARKER, LogsFact
 from kbpg.hosts.host import Output
-from kbpg.log_parsing.formats import LOG_LINE_PREFIX
+from kbpg.on_host.log_parsing.formats import LOG_LINE_PREFIX
 
 TEXTS = [
     "DEBUG:  ",

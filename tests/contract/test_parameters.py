@@ -16,13 +16,13 @@ from tests.fakes.ports import reserved_port
 from tests.fakes.small_cluster import context
 from tests.migration.servers import Node, give_to_server, programs
 
-from kbpg.history.agent.source import Source
 from kbpg.hosts import sql
 from kbpg.inventory.parameter_effects import EFFECTS, Sessions, find_consequence
 from kbpg.inventory.services import MANAGED_PARAMETERS
-from kbpg.node import log_marker
+from kbpg.on_host.history.source import Source
+from kbpg.on_host.node import log_marker
+from kbpg.on_host.own_sessions import format_options, own_settings
 from kbpg.operations.config import SettingsFact, ValueValidation, _differs_from_expected
-from kbpg.own_sessions import format_options, own_settings
 
 HOSTILE = {
     "role": "owner",

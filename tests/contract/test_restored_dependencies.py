@@ -3,9 +3,9 @@
 import pytest
 from tests.contract.partial_restore import TARGET
 
-from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import instance, large_objects, partial
-from kbpg.backup.agent.messages import Selection
+from kbpg.on_host.backup import instance, large_objects, partial
+from kbpg.on_host.backup.messages import Selection
+from kbpg.on_host.protocol import AgentError
 
 OBJECTS = """
 select oid, lomowner::regrole, lomacl, md5(lo_get(oid)), obj_description(oid, 'pg_largeobject')

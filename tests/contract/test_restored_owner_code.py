@@ -11,8 +11,8 @@ import pytest
 from tests.contract.partial_restore import TARGET
 from tests.fakes import owner_code
 
-from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import dump_filter, instance, restore_test
+from kbpg.on_host.backup import dump_filter, instance, restore_test
+from kbpg.on_host.protocol import AgentError
 
 AS_OWNER = "grant create on database app to owner; set role owner;"
 # PostgreSQL evaluates these when it only reads their definitions

@@ -12,7 +12,7 @@ import pytest
 from tests.contract.partial_restore import TARGET
 from tests.contract.postgresql import Servers
 
-from kbpg.backup.agent.messages import Loaded
+from kbpg.on_host.backup.messages import Loaded
 
 
 @pytest.mark.parametrize("typo", ["public.nubmers", "pubilc"])

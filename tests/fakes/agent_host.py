@@ -5,8 +5,8 @@ import struct
 from dataclasses import asdict, replace
 from datetime import UTC, datetime, timedelta
 
-from kbpg.backup.agent import host
-from kbpg.backup.agent.catalog import SeenBackup
+from kbpg.on_host.backup import host
+from kbpg.on_host.backup.catalog import SeenBackup
 from kbpg.wal import DEFAULT_SEGMENT_SIZE, Fork, History, segment_name, segment_number
 
 NOON = datetime(2026, 12, 24, 12, tzinfo=UTC)

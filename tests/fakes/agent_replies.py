@@ -1,8 +1,8 @@
 """Sample replies of the backup agent."""
 
-from kbpg.agent.codec import to_json
-from kbpg.backup.agent.messages import DONE, JobState, LatestCommit, Loaded, PlannedRestore, Recovered
-from kbpg.backup.agent.planner import RecoveryPlan
+from kbpg.on_host.backup.messages import DONE, JobState, LatestCommit, Loaded, PlannedRestore, Recovered
+from kbpg.on_host.backup.planner import RecoveryPlan
+from kbpg.on_host.codec import to_json
 
 COMMIT = LatestCommit(1, 8, "2026-12-24T08:00:00+00:00", 9, "000000010000000000000001")
 PLANNED = PlannedRestore(plan=RecoveryPlan("b1", 1, 1 << 30, 1, lsn=9), size=1 << 30, timeline=1)

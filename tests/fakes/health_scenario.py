@@ -14,7 +14,6 @@ from tests.fakes.certificates import placeholders
 from tests.fakes.fake_docker import listed
 from tests.fakes.probe_results import passed_probes
 
-from kbpg.backup.agent.verdict import BACKUPS, LAST_SEGMENT, Verdict
 from kbpg.backup.resources.repository import StanzasFact
 from kbpg.backup.resources.repository_order import Uploads, UploadsFact
 from kbpg.backup.resources.version import BackupServiceVersionFact, NodeVersionFact
@@ -52,11 +51,12 @@ from kbpg.health.queries import (
     list_step_resources,
 )
 from kbpg.health.snapshot import Snapshot
-from kbpg.history.agent.settings import RecorderStatus
 from kbpg.history.services.collector import CollectorStatusFact
 from kbpg.inventory import load
 from kbpg.migration.services.progress import ImportProgress, ImportProgressFact
 from kbpg.monitoring.steps.exporter_containers import MetricsFact
+from kbpg.on_host.backup.verdict import BACKUPS, LAST_SEGMENT, Verdict
+from kbpg.on_host.history.settings import RecorderStatus
 from kbpg.resources.adoption import AdoptionCheck
 from kbpg.resources.connection_budget import DirectClientsFact
 from kbpg.resources.container import Container, ContainerSpec, LoadedConfiguration, MemoryCgroupFact

@@ -4,13 +4,13 @@ import json
 
 import pytest
 
-from kbpg.agent.codec import to_json
-from kbpg.agent.protocol import AgentError
 from kbpg.errors import HostError
-from kbpg.history.agent import store
-from kbpg.history.agent.commands import build_handlers
-from kbpg.history.agent.model import DAY
 from kbpg.history.services.reader import History
+from kbpg.on_host.codec import to_json
+from kbpg.on_host.history import store
+from kbpg.on_host.history.commands import build_handlers
+from kbpg.on_host.history.model import DAY
+from kbpg.on_host.protocol import AgentError
 
 
 class HistoryHost:

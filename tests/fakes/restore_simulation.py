@@ -14,13 +14,13 @@ from tests.fakes.restore_modules import patch_restore
 from tests.fakes.simulation import OK, Simulation, node_status, resume_at_once
 from tests.fakes.small_cluster import DATABASES
 
-from kbpg.backup.agent import datadirs, messages
-from kbpg.backup.agent import host as agent_host
-from kbpg.backup.agent.commands import HANDLERS
 from kbpg.backup.operations import restore, restore_copy, restore_stop
 from kbpg.backup.operations.restore_placement import DiskSpace
 from kbpg.errors import HostError
 from kbpg.hosts.host import Output
+from kbpg.on_host.backup import datadirs, messages
+from kbpg.on_host.backup import host as agent_host
+from kbpg.on_host.backup.commands import HANDLERS
 from kbpg.operations import patroni_pause
 from kbpg.services.patroni import ClusterFact, Member
 from kbpg.services.sql_facts import RowsFact

@@ -3,11 +3,11 @@
 import time
 from types import SimpleNamespace
 
-from kbpg.agent.codec import to_json
-from kbpg.history.agent.commands import build_handlers
-from kbpg.history.agent.minute import Counters, Minute, SessionGroup, Wait
-from kbpg.history.agent.model import DAY, MINUTE, Blocker, Statement
-from kbpg.history.agent.store import Store
+from kbpg.on_host.codec import to_json
+from kbpg.on_host.history.commands import build_handlers
+from kbpg.on_host.history.minute import Counters, Minute, SessionGroup, Wait
+from kbpg.on_host.history.model import DAY, MINUTE, Blocker, Statement
+from kbpg.on_host.history.store import Store
 
 MARKUP = "</script><img src=x onerror=alert(1)>"
 LOOKUP = Statement(

@@ -11,9 +11,9 @@ import yaml
 
 from kbpg.engine.context import Scope
 from kbpg.inventory.load import load
-from kbpg.node.adapter import node as adapter
-from kbpg.node.peer import POSITION_QUERY
-from kbpg.node.site import LocalSite
+from kbpg.on_host.node.adapter import node as adapter
+from kbpg.on_host.node.peer import POSITION_QUERY
+from kbpg.on_host.node.site import LocalSite
 from kbpg.sites.operations.cluster import SiteCluster
 from kbpg.sites.services.state import SiteFact
 
@@ -123,8 +123,8 @@ class Node:
 
 class TwoSites:
     def __init__(self, directory, monkeypatch):
-        monkeypatch.setattr("kbpg.node.site.fencing", MagicMock())
-        monkeypatch.setattr("kbpg.node.site.DEMOTING", directory / "demoting")
+        monkeypatch.setattr("kbpg.on_host.node.site.fencing", MagicMock())
+        monkeypatch.setattr("kbpg.on_host.node.site.DEMOTING", directory / "demoting")
         self.a, self.b, self.connected = Node(standby=False), Node(standby=True), True
         self.first, self.second = map(self._cluster, write_inventories(directory), (self.a, self.b))
         self.run()

@@ -5,8 +5,8 @@ from dataclasses import dataclass, replace
 
 from tests.fakes.agent_host import SIZE, at, backup, segment
 
-from kbpg.backup.agent.catalog import Catalog, Cutover, Position
-from kbpg.backup.agent.planner import Planner, WalRecord
+from kbpg.on_host.backup.catalog import Catalog, Cutover, Position
+from kbpg.on_host.backup.planner import Planner, WalRecord
 from kbpg.wal import Fork, History
 
 RECORD = 64

@@ -59,9 +59,9 @@ while data := os.read(0, 32768):
 IMPORTS = """
 import json
 from pathlib import Path
-from kbpg.backup.agent import backups, batches, host, recovery, sftp_relay
-from kbpg.backup.agent.instance import Instance
-from kbpg.backup.agent.repository import Repo
+from kbpg.on_host.backup import backups, batches, host, recovery, sftp_relay
+from kbpg.on_host.backup.instance import Instance
+from kbpg.on_host.backup.repository import Repo
 """
 
 

@@ -23,7 +23,7 @@ from kbpg.engine.model import CLUSTER, Runtime
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
-from kbpg.own_sessions import (
+from kbpg.on_host.own_sessions import (
     format_options,
 )
 from kbpg.resources.databases import PrimaryResource

@@ -60,7 +60,7 @@ def test_a_repository_server_admits_uploads_with_the_exec_id_of_its_lock(node):
     """Parallel uploads depend on this, which pgBackRest does not document."""
     code = """
         import fcntl
-        from kbpg.backup.agent import repository
+        from kbpg.on_host.backup import repository
         repository.LOCK_TIMEOUT = 0.1
         with open(f"/tmp/server-locks/{repo.stanza}-archive-1.lock", "w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
@@ -97,7 +97,7 @@ def test_a_full_repository_can_be_expired(node):
 
 def test_the_progress_of_a_backup_is_recognized(node):
     code = """
-        from kbpg.backup.agent import backup_watch
+        from kbpg.on_host.backup import backup_watch
         phases, percents, read = set(), {0}, backup_watch.BackupWatch.read_line
         backup_watch.BackupWatch.read_line = lambda watch, line: (read(watch, line), phases.add(watch.phase))
         backups.take_backup(repo, "full", lambda phase, percent: percents.add(percent))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tests.migration.servers import LiveImport, LiveUpgrade, Node, give_to_server, programs
 
-from kbpg.migration.agent import comparison_progress
+from kbpg.on_host.migration import comparison_progress
 
 
 @pytest.fixture(scope="session")

@@ -12,11 +12,11 @@ from unittest.mock import patch
 import psycopg
 import pytest
 
-from kbpg.agent.codec import to_json
-from kbpg.agent.protocol import AgentError
-from kbpg.migration.agent import messages, pg_upgrade
-from kbpg.migration.agent.commands import HANDLERS
-from kbpg.migration.agent.server import Server
+from kbpg.on_host.codec import to_json
+from kbpg.on_host.migration import messages, pg_upgrade
+from kbpg.on_host.migration.commands import HANDLERS
+from kbpg.on_host.migration.server import Server
+from kbpg.on_host.protocol import AgentError
 
 NOBODY = 65534
 AS_OWNER = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"] * (os.geteuid() == 0)

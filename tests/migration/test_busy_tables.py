@@ -11,8 +11,8 @@ import pytest
 from tests.migration.servers import LiveImport, call, on_target, refusal
 
 from kbpg import meter
-from kbpg.migration.agent import checksums, comparison_progress, messages, snapshots
-from kbpg.migration.agent.apply_pause import ApplyPause
+from kbpg.on_host.migration import checksums, comparison_progress, messages, snapshots
+from kbpg.on_host.migration.apply_pause import ApplyPause
 from kbpg.wait import Poll
 
 SCHEMA = """

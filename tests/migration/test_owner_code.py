@@ -20,7 +20,6 @@ from kbpg.advice.health.autovacuum import find_vacuum_backlogs
 from kbpg.advice.health.invalid_indexes import find_invalid_indexes
 from kbpg.advice.health.missing_indexes import find_missing_indexes
 from kbpg.advice.health.recall import RecallRequest, measure_recall
-from kbpg.agent.as_owner import as_owner
 from kbpg.drills import database as drill_database
 from kbpg.drills.workload import INSERT_SQL, LAST_ROW_SQL
 from kbpg.health.acceptance.access import LOGIN_QUERY
@@ -30,9 +29,10 @@ from kbpg.health.checks.wraparound import widen_command
 from kbpg.health.incident_queries import SEQUENCES_QUERY, UsedSequence
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.local import DEFAULT_INVENTORY
-from kbpg.migration.agent import checksums, messages
+from kbpg.on_host.as_owner import as_owner
+from kbpg.on_host.migration import checksums, messages
+from kbpg.on_host.own_sessions import format_options
 from kbpg.operations.attach import superuser_psql_command
-from kbpg.own_sessions import format_options
 from kbpg.resources import databases
 from kbpg.services.psql_command import kbpg_psql_command
 

@@ -14,8 +14,8 @@ import pytest
 from tests.migration.servers import AS_OWNER, Node, give_to_server, programs
 
 from kbpg import wal
-from kbpg.node import rewind, rewind_relay
-from kbpg.node.rewind_files import SOURCE_FILES_QUERY, SavedWal
+from kbpg.on_host.node import rewind, rewind_relay
+from kbpg.on_host.node.rewind_files import SOURCE_FILES_QUERY, SavedWal
 from kbpg.wait import Poll
 
 RETAINED = 40

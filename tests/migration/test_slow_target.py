@@ -1,8 +1,8 @@
 """Copying rows over TCP waits for a target that reads nothing for a while."""
 
-from kbpg.migration.agent.catalog import list_relations
-from kbpg.migration.agent.resync import copy_differences
-from kbpg.migration.agent.server import SEND_TIMEOUT_MS, Server
+from kbpg.on_host.migration.catalog import list_relations
+from kbpg.on_host.migration.resync import copy_differences
+from kbpg.on_host.migration.server import SEND_TIMEOUT_MS, Server
 
 ADDRESS = "127.0.57.1"
 TABLE = "create table t (id int primary key, payload text)"

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from tests.migration.servers import programs
 
-from kbpg.node import start_check
+from kbpg.on_host.node import start_check
 
 CHECK = f"""{Path(start_check.__file__).read_text()}
 import itertools, sys

@@ -7,7 +7,7 @@ import pytest
 from tests.migration.servers import on_target, refusal
 
 from kbpg import meter
-from kbpg.migration.agent import checksums
+from kbpg.on_host.migration import checksums
 
 SCHEMA = """
 create type mood as enum ('a', 'b');

@@ -95,9 +95,9 @@ def set_up_with_nagle(handler):
 
 
 if __name__ == "__main__":
-    from kbpg.node import fencing, log_marker, main, rewind, startup, tls
-    from kbpg.node.adapter import hooks, launch
-    from kbpg.node.adapter.patching import Hook
+    from kbpg.on_host.node import fencing, log_marker, main, rewind, startup, tls
+    from kbpg.on_host.node.adapter import hooks, launch
+    from kbpg.on_host.node.adapter.patching import Hook
 
     assert ".zip/" in main.__file__
     fencing.postgres_processes = own_postgres_processes

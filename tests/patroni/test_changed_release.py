@@ -43,7 +43,7 @@ def test_mypy_reports_exactly_the_hooks_whose_method_has_changed(build, tmp_path
         "--no-color-output",
         "--cache-dir",
         tmp_path / "cache",
-        "src/kbpg/node",
+        "src/kbpg/on_host/node",
     ]
     done = subprocess.run(argv, cwd=ROOT, env=build.environment, capture_output=True, text=True, check=False)
     errors = re.findall(r"(?m)^(\S+):(\d+): error", done.stdout)

@@ -21,8 +21,8 @@ from tests.patroni.releases import RELEASES, Build
 from tests.unit.node.test_tls import Authority
 
 from kbpg.inventory.consensus import ETCD_CLIENT
-from kbpg.node.adapter.launch import DEFAULT_HOOKS
-from kbpg.node.rewind import MARKER, POINT_OF_NO_RETURN
+from kbpg.on_host.node.adapter.launch import DEFAULT_HOOKS
+from kbpg.on_host.node.rewind import MARKER, POINT_OF_NO_RETURN
 
 HEALTH_CHECK = {"Kbpg-Check": "1"}
 PROMOTED = "promoted self to leader"

@@ -10,8 +10,8 @@ from datetime import datetime
 
 from kbpg.cli.console import Console, Line, Style
 from kbpg.engine.options import Options
-from kbpg.log_parsing.entries import POSTGRESQL
-from kbpg.log_parsing.formats import Level, without_time
+from kbpg.on_host.log_parsing.entries import POSTGRESQL
+from kbpg.on_host.log_parsing.formats import Level, without_time
 from kbpg.operations.logs.reader import SourcedEntry
 from kbpg.operations.logs.repeats import Repeats, Series
 from kbpg.operations.logs.sources import Source

@@ -22,9 +22,9 @@ from kbpg.engine.options import Options
 from kbpg.errors import KbpgError, UsageError
 from kbpg.hosts.command import MAX_SESSIONS
 from kbpg.hosts.connect import connect_all, raise_if_unreachable
-from kbpg.log_parsing.formats import Level
-from kbpg.log_parsing.lines import EPOCH, to_timestamp
 from kbpg.needs import Access, Needs, Situation
+from kbpg.on_host.log_parsing.formats import Level
+from kbpg.on_host.log_parsing.lines import EPOCH, to_timestamp
 from kbpg.operations.logs import merge
 from kbpg.operations.logs.filters import EntryFilter, Probes
 from kbpg.operations.logs.reader import LogReader

@@ -20,8 +20,8 @@ from kbpg.errors import KbpgError, UsageError
 from kbpg.health.diagnose import diagnose_cluster
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE
 from kbpg.local import replace_file
-from kbpg.log_parsing.lines import to_timestamp
 from kbpg.needs import READ_FOR_DIAGNOSIS, Situation
+from kbpg.on_host.log_parsing.lines import to_timestamp
 from kbpg.operations.logs.filters import EntryFilter, Probes
 from kbpg.operations.logs.sources import select_sources
 from kbpg.operations.logs.transfer import LogRequest

@@ -11,7 +11,7 @@ from kbpg.engine.model import Runtime, StartFailed
 from kbpg.errors import Refused
 from kbpg.hosts.host import Output
 from kbpg.local import load_host_script, parallel_map
-from kbpg.log_parsing.formats import lines_without_client_text
+from kbpg.on_host.log_parsing.formats import lines_without_client_text
 from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import NodeFact
 from kbpg.services.startup_log import failed_starts, startup_error

@@ -11,7 +11,7 @@ from kbpg.hosts.host import format_ssh_command
 from kbpg.hosts.sql import Login
 from kbpg.hosts.trust import TlsState
 from kbpg.inventory.topology import Topology
-from kbpg.own_sessions import (
+from kbpg.on_host.own_sessions import (
     own_settings,
 )
 

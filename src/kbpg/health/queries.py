@@ -18,7 +18,7 @@ from kbpg.health.status_hooks import StatusHooks
 from kbpg.hosts.host import Output
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import read_only_database_name
-from kbpg.log_parsing.formats import lines_without_client_text
+from kbpg.on_host.log_parsing.formats import lines_without_client_text
 from kbpg.resources import container
 from kbpg.resources.collations import COLLATIONS_QUERY
 from kbpg.resources.databases import VECTOR_DISTANCE_QUERY, extensions_fact

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from kbpg.errors import HostError
 from kbpg.hosts.host import Reader, journaled_change
-from kbpg.own_sessions import (
+from kbpg.on_host.own_sessions import (
     TRANSACTION_TIMEOUT,
     format_options,
 )

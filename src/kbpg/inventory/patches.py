@@ -64,6 +64,6 @@ def _release_patches(version: str) -> list[str]:
 def _watchdog_precedes_failsafe_mode(inventory: Inventory, timers: Timers) -> bool:
     """If etcd hangs, Patroni spends one `retry_timeout` on its request, and one more on the list of members."""
     failsafe_mode_begins = timers.loop_wait + 2 * timers.retry_timeout
-    watchdog_fences = timers.ttl - timers.retry_timeout - 1  # `Timers.limit` in node/watchdog.py
+    watchdog_fences = timers.ttl - timers.retry_timeout - 1  # `Timers.limit` in on_host/node/watchdog.py
     has_both = inventory.cluster.failsafe_mode and inventory.has_failover
     return has_both and watchdog_fences <= failsafe_mode_begins

@@ -57,7 +57,7 @@ UNPATCHED_STOP_SECONDS = 1.0
 PROMOTION_SECONDS = (0.2, 1.0)
 """Seconds `pg_promote` takes; measured on the 2-core test machine."""
 CRASH_DETECTION_SECONDS = 0.1
-"""Seconds until the watchdog detects a PostgreSQL crash: `POLL_INTERVAL` in node/watchdog.py."""
+"""Seconds until the watchdog detects a PostgreSQL crash: `POLL_INTERVAL` in on_host/node/watchdog.py."""
 SHUTDOWN_SECONDS = (0.1, 3.0)
 """Seconds for a clean shutdown after a checkpoint; the worst case includes a one-second sleep in Patroni."""
 LOGIN_RETRY = 0.6

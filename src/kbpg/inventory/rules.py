@@ -997,7 +997,7 @@ CONTAINER_DIRECTORIES = ("/var/lib/postgresql", "/var/lib/raft", "/var/run")
 """Directories that the Patroni container uses, which a mount must not hide (steps/node.py)."""
 
 SHUTDOWN_SECONDS = 1
-"""Seconds that a primary needs to stop PostgreSQL after giving up the lock, as in node/watchdog.py."""
+"""Seconds that a primary needs to stop PostgreSQL after giving up the lock, as in on_host/node/watchdog.py."""
 
 FIXED_HNSW = (0, 8, 2)
 """pgvector 0.6.0 to 0.8.1 overflow a buffer in parallel HNSW builds (CVE-2026-3172), fixed in 0.8.2."""

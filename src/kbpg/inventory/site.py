@@ -10,7 +10,7 @@ from kbpg.inventory.types import Duration, HostName, LocalPath, Section
 SITE_SLOT = "kbpg_site"
 """The physical slot on the source through which the standby streams."""
 SITE_KEY = "kbpg_site"
-"""The key of Patroni's dynamic configuration that node/site.py describes."""
+"""The key of Patroni's dynamic configuration that on_host/node/site.py describes."""
 
 SHARED_KEYS = (
     *("cluster.name", "cluster.database", "cluster.superuser", "cluster.app_user", "cluster.base_dir"),

@@ -32,7 +32,7 @@ from kbpg.steps.rotation import certificate_steps
 from kbpg.wait import Poll
 
 FORMER_CA, FORMER_CERTIFICATE = "former-ca.crt", "former.pem"
-"""Next to Patroni's certificate. node/peer.py and node/tls.py use them only for the other site."""
+"""Next to Patroni's certificate. on_host/node/peer.py and on_host/node/tls.py use them only for the other site."""
 TRUST_TIMEOUT = 10.0
 RELOAD_TIMEOUT = 120.0
 """Seconds for Patroni to load its certificate, which it does only once it has found its restarted store."""

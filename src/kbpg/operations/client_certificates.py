@@ -10,7 +10,7 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, NotConverged
 from kbpg.inventory.access_rules import certificate_roles
-from kbpg.log_parsing.formats import lines_without_client_text
+from kbpg.on_host.log_parsing.formats import lines_without_client_text
 from kbpg.resources.client_certificates import list_contents, list_fact, list_facts, merged_with_proxies
 from kbpg.services import pgbouncer
 from kbpg.services.files import FileFact

@@ -7,9 +7,9 @@ from collections.abc import Mapping
 
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import Section, field_choices
-from kbpg.log_parsing.entries import Entry
-from kbpg.log_parsing.formats import OWN_PREFIX, Level
-from kbpg.log_parsing.masking import mask_passwords
+from kbpg.on_host.log_parsing.entries import Entry
+from kbpg.on_host.log_parsing.formats import OWN_PREFIX, Level
+from kbpg.on_host.log_parsing.masking import mask_passwords
 from kbpg.secret import MASK, Mask, Secret, may_be_secret
 from kbpg.services import layout
 from kbpg.text import escape_unprintable

@@ -27,7 +27,7 @@ from kbpg.engine.model import (
 from kbpg.errors import CommandFailed, HostError, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.inventory.document import format_exact_size
-from kbpg.log_parsing.formats import lines_without_client_text
+from kbpg.on_host.log_parsing.formats import lines_without_client_text
 from kbpg.resources.files import File
 from kbpg.services.docker import LABEL_INPUTS, LABEL_SPEC, ContainersFact
 from kbpg.services.files import FileFact

@@ -1,7 +1,7 @@
 """Choose the primary when the consensus store is lost or empty, but PostgreSQL's data exists.
 
 The rule is the same for every store: the running primary or, without one, the node with the most WAL. On the hosts,
-`node/first_primary.py` keeps all other nodes from taking the leader lock. See docs/adr/0034-first-primary.md.
+`on_host/node/first_primary.py` keeps all other nodes from taking the leader lock. See docs/adr/0034-first-primary.md.
 """
 
 from __future__ import annotations

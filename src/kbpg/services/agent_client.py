@@ -1,4 +1,4 @@
-"""Call an agent on a host. `kbpg.agent.protocol` describes what is exchanged."""
+"""Call an agent on a host. `kbpg.on_host.protocol` describes what is exchanged."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from kbpg.agent.codec import FormatError, from_json
-from kbpg.agent.protocol import PROGRESS, READY, STATUS, Failure, Reply, Request
 from kbpg.errors import CommandFailed, HostError
 from kbpg.hosts.host import Output
+from kbpg.on_host.codec import FormatError, from_json
+from kbpg.on_host.protocol import PROGRESS, READY, STATUS, Failure, Reply, Request
 
 if TYPE_CHECKING:
     from kbpg.hosts.host import BackgroundProcess, Writer

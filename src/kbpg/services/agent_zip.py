@@ -8,24 +8,26 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType
 
-from kbpg import agent, durable, meter, own_sessions, wait, wal
+from kbpg import durable, meter, wait, wal
+from kbpg.on_host import as_owner, codec, own_sessions, protocol
 
 SOURCE_ROOT = Path(__file__).parents[2]
-SHARED_BY_AGENTS = (agent, durable, meter, own_sessions, wait, wal)
+SHARED_BY_AGENTS = (as_owner, codec, durable, meter, own_sessions, protocol, wait, wal)
 
 
 def build_agent_zip(
     package: ModuleType,
     *,
     shared: Sequence[ModuleType] = SHARED_BY_AGENTS,
-    main: str | None = None,
+    main: str,
+    main_file: str = "__main__.py",
     compression: int = zipfile.ZIP_STORED,
 ) -> bytes:
     """Return the package, and the `shared` modules and packages of kbpg that it imports.
 
-    `main` is the code that `python3 FILE.zip` runs. Uncompressed, the same source gives the same bytes.
+    `main` is the code of the entry point, `main_file`. Uncompressed, the same source gives the same bytes.
     """
-    files = {"__main__.py": main.encode()} if main else {}
+    files = {main_file: main.encode()}
     for module in (*shared, package):
         for path in _source_files(module):
             name = path.relative_to(SOURCE_ROOT)

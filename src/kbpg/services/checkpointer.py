@@ -9,13 +9,13 @@ from concurrent import futures
 from dataclasses import dataclass
 from typing import Any
 
-from kbpg.checkpointer import PROCESS_TITLE, CheckpointerProgress
 from kbpg.engine.facts import ShellFact
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError
 from kbpg.hosts.host import Output
 from kbpg.local import load_host_script, run_in_background
 from kbpg.meter import REPORT_INTERVAL, StallTimer, format_bytes, format_estimate
+from kbpg.on_host.checkpointer import PROCESS_TITLE, CheckpointerProgress
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT
 
 SAMPLE_INTERVAL = 2.0

@@ -16,7 +16,7 @@ from kbpg.text import escape_unprintable
 
 PROBE_TIMEOUT = 30
 NODE_MAX_AGE = 900
-"""Seconds; three of the node's own intervals (node/verify_periodically.py)."""
+"""Seconds; three of the node's own intervals (on_host/node/verify_periodically.py)."""
 FILES_MAX_AGE = 86400
 """Seconds, for results that depend only on files. A change of those ends them at once."""
 MAX_DETAIL_LENGTH = 400

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from kbpg.agent.as_owner import as_owner
+from kbpg.on_host.as_owner import as_owner
 from kbpg.services.templates import sql_literal
 
 BUILD_SETTINGS = ("set statement_timeout = 0", "set lock_timeout = 0", "set temp_file_limit = -1")

@@ -80,7 +80,7 @@ class Layout:
         self.raft_dir = f"{base}/postgres/raft"
         """Raft's log and snapshots."""
         self.first_primary_file = f"{self.raft_dir}/first-primary"
-        """Lets this node take the leader lock in an empty consensus store (node/first_primary.py)."""
+        """Lets this node take the leader lock in an empty consensus store (on_host/node/first_primary.py)."""
         self.etcd_data_dir = f"{base}/postgres/etcd"
         """etcd's data, and its root password."""
         self.etcd_dir = f"{base}/etcd"

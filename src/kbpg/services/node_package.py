@@ -1,4 +1,4 @@
-"""The package `kbpg.node` as the one file that is shipped to the db hosts, and the command that runs it."""
+"""The package `kbpg.on_host.node` as the one file that is shipped to the db hosts, and the command that runs it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from functools import cache
 from pathlib import PurePosixPath
 
-from kbpg import checkpointer, durable, node, own_sessions, wal
+from kbpg import durable, wal
+from kbpg.on_host import checkpointer, node, own_sessions
 from kbpg.services.agent_zip import build_agent_zip
 
 NODE_ZIP = "node.zip"
@@ -23,7 +24,7 @@ import sys
 # kbpg may replace the file while this process runs. Python would read the new one at the offsets of the old one.
 sys.path[0] = f"/proc/self/fd/{os.open(sys.path[0], os.O_RDONLY)}"
 
-from kbpg.node.main import main
+from kbpg.on_host.node.main import main
 
 main()
 """

@@ -47,7 +47,7 @@ def build_dynamic_config(inventory: Inventory, parameters: Mapping[str, Paramete
         if (limit := max_lag_on_failover(inventory)) is None
         else limit,
         "primary_start_timeout": timers.primary_start_timeout,
-        "stall_timeout": timers.stall_timeout,  # for node/monitor.py
+        "stall_timeout": timers.stall_timeout,  # for on_host/node/monitor.py
         "check_timeline": True,  # a replica on an older timeline is not promoted
         "failsafe_mode": inventory.cluster.failsafe_mode,
         "synchronous_mode": synchronous_mode(inventory),
@@ -128,13 +128,13 @@ STALLS = {
 
 @dataclass(frozen=True)
 class ProbeReport:
-    """What a node's probes report (node/monitor.py). `stall` is a key of `STALLS`, or "".
+    """What a node's probes report (on_host/node/monitor.py). `stall` is a key of `STALLS`, or "".
 
     `no_failover` is why a stalled primary does not fence itself, and `fenced` why it has. `delay` is the seconds by
     which a replica's data is out of date, beyond its `apply_delay`. `later_timeline` is why it does not become the
-    primary (node/timeline.py).
+    primary (on_host/node/timeline.py).
 
-    Only a `replica_only` node reports the rest (node/replica.py). It is `isolated` while it cannot use the consensus
+    Only a `replica_only` node reports the rest. It is `isolated` while it cannot use the consensus
     store. A delayed one is `replaying` while it has WAL that it has not applied yet.
     """
 
@@ -151,9 +151,9 @@ class ProbeReport:
     replaying: bool = False
     later_timeline: str | None = None
     failing_threads: Mapping[str, str] = field(default_factory=dict)
-    """By name: the last error of each thread that keeps failing (node/threads.py)."""
+    """By name: the last error of each thread that keeps failing (on_host/node/threads.py)."""
     features: Sequence[str] = ()
-    """Those whose hooks are installed (node/adapter/launch.py)."""
+    """Those whose hooks are installed (on_host/node/adapter/launch.py)."""
 
     @property
     def blocks_writes(self) -> bool:

@@ -17,7 +17,7 @@ from kbpg.inventory.extensions import extension_libraries, extension_settings
 from kbpg.inventory.pools import pooled_connections
 from kbpg.inventory.rules import FIXED_HNSW
 from kbpg.inventory.services import Parameter, parse_memory_setting
-from kbpg.log_parsing.formats import LOG_LINE_PREFIX
+from kbpg.on_host.log_parsing.formats import LOG_LINE_PREFIX
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory

@@ -201,7 +201,7 @@ def _status_from_dict(answer: dict[str, Any]) -> ConsensusMember:
 def _find_log_failure(answer: dict[str, Any]) -> str:
     """A leader sends its commit index with the entries, so a follower that accepts them is never behind it.
 
-    Only a node reports `kbpg_log_failure` (node/adapter/raft.py), and those of earlier kbpg versions do not.
+    Only a node reports `kbpg_log_failure` (on_host/node/adapter/raft.py), and those of earlier kbpg versions do not.
     """
     if failure := answer.get("kbpg_log_failure"):
         return str(failure)

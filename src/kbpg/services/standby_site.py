@@ -9,7 +9,7 @@ from kbpg.inventory.site import SITE_KEY, SITE_SLOT
 
 
 def standby_cluster_config(inventory: Inventory) -> dict[str, Any]:
-    """The nodes replace `host` with the source's current primary (node/site.py)."""
+    """The nodes replace `host` with the source's current primary (on_host/node/site.py)."""
     source = inventory.sites[-1]
     hosts = ",".join(host.address for host in source.db)
     return {"host": hosts, "port": source.ports.postgresql, "primary_slot_name": SITE_SLOT}

@@ -229,7 +229,7 @@ LDAP_CONFIG = "ldap.conf"
 LDAP_CA = f"{TLS_DIRECTORY}/ldap-ca.crt"
 RELOAD_POSTGRESQL = '[ ! -e "$PGDATA/postmaster.pid" ] || kill -HUP "$(head -n 1 "$PGDATA/postmaster.pid")"'
 IS_START_DELAYED = ("docker", "exec", PATRONI, "test", "-e", "/run/postgresql/waiting")
-"""Succeeds while node/startup.py keeps Patroni from starting."""
+"""Succeeds while on_host/node/startup.py keeps Patroni from starting."""
 HA_LOOP_MARGIN = 1.0
 """Seconds by which Patroni's HA loop may be late before a requested reload counts as done."""
 TLS_MARGIN = 10.0

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.layout("backup"), pytest.mark.timeout(900)]
 
 COUNT_UPLOADS = "pgrep -cf '[r]epo2.conf .*archive-push '"
 QUERY_A_NEW_STANZA = """
-from kbpg.backup.agent.repository import Repo
+from kbpg.on_host.backup.repository import Repo
 repo = Repo(2, "keybuzz-1")
 repo.create_stanza()
 print(repo.info()[0]["status"]["message"])

@@ -129,7 +129,7 @@ import sys, zipfile
 with zipfile.ZipFile("/etc/patroni/node.zip") as old, zipfile.ZipFile(sys.stdout.buffer, "w") as new:
     for name in old.namelist():
         text = old.read(name).decode()
-        if name == "kbpg/node/monitor.py":
+        if name == "kbpg/on_host/node/monitor.py":
             assert " check()" in text
             text = text.replace(" check()", " __import__('os').path.exists('/etc/patroni/off') or check()")
         new.writestr(name, text)

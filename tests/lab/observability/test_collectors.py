@@ -6,12 +6,12 @@ import pytest
 from tests.lab.faults import psql
 from tests.lab.harness import DB, PROXIES
 
-from kbpg.history.agent.messages import StatementFilter
-from kbpg.history.agent.model import TimeRange
 from kbpg.history.services.collector import CollectorClient
 from kbpg.history.services.reader import History
 from kbpg.hosts.host import Output
 from kbpg.lab.docker import PREFIX
+from kbpg.on_host.history.messages import StatementFilter
+from kbpg.on_host.history.model import TimeRange
 from kbpg.services.layout import QUERY_HISTORY
 
 ALWAYS = TimeRange(0, 1 << 40)

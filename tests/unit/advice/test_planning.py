@@ -13,7 +13,7 @@ from kbpg.advice.services import scratch
 from kbpg.advice.services.planner import Planner
 from kbpg.advice.services.workload import Statement
 from kbpg.errors import HostError, UsageError
-from kbpg.migration.agent.ddl_block import _BLOCK_DDL
+from kbpg.on_host.migration.ddl_block import _BLOCK_DDL
 
 pytestmark = pytest.mark.external
 

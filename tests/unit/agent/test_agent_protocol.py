@@ -7,8 +7,10 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from kbpg.agent.codec import FormatError, from_json
-from kbpg.agent.protocol import (
+from kbpg.errors import CommandFailed, HostError
+from kbpg.hosts.host import Output
+from kbpg.on_host.codec import FormatError, from_json
+from kbpg.on_host.protocol import (
     STATUS,
     AgentError,
     Request,
@@ -17,8 +19,6 @@ from kbpg.agent.protocol import (
     dispatch,
     report_progress,
 )
-from kbpg.errors import CommandFailed, HostError
-from kbpg.hosts.host import Output
 from kbpg.services.agent_client import AgentClient, AgentFailed
 
 

@@ -5,8 +5,8 @@ import shutil
 import pytest
 from tests.fakes.agent_host import STANZA, configure
 
-from kbpg.backup.agent import cluster, host
-from kbpg.backup.agent.repository import ArchivedFile, Repo, checksum_of
+from kbpg.on_host.backup import cluster, host
+from kbpg.on_host.backup.repository import ArchivedFile, Repo, checksum_of
 from kbpg.wal import is_segment
 
 

@@ -8,9 +8,9 @@ import subprocess
 import pytest
 from tests.fakes.agent_host import STANZA, data, segment
 
-from kbpg.backup.agent import host, parallelism
-from kbpg.backup.agent.repository import Repo
-from kbpg.backup.agent.spool import Spool
+from kbpg.on_host.backup import host, parallelism
+from kbpg.on_host.backup.repository import Repo
+from kbpg.on_host.backup.spool import Spool
 from kbpg.services.templates import templates_directory
 
 pytestmark = pytest.mark.external

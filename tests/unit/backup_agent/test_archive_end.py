@@ -3,11 +3,11 @@
 import pytest
 from tests.fakes.agent_host import SIZE, data, segment, write_wal
 
-from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import host
-from kbpg.backup.agent.archive_end import compare_with_archive
-from kbpg.backup.agent.messages import ArchiveComparison
-from kbpg.backup.agent.repository import Repo
+from kbpg.on_host.backup import host
+from kbpg.on_host.backup.archive_end import compare_with_archive
+from kbpg.on_host.backup.messages import ArchiveComparison
+from kbpg.on_host.backup.repository import Repo
+from kbpg.on_host.protocol import AgentError
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,8 @@
 
 import pytest
 
-from kbpg.backup.agent import repository
-from kbpg.backup.agent.repository import LOCK_BUSY, PgBackRestError, Repo, run_pgbackrest, run_with_progress
+from kbpg.on_host.backup import repository
+from kbpg.on_host.backup.repository import LOCK_BUSY, PgBackRestError, Repo, run_pgbackrest, run_with_progress
 
 pytestmark = pytest.mark.external
 

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 from tests.fakes.agent_host import SIZE, data, segment, write_wal
 
-from kbpg.backup.agent import catchup, cluster, host
+from kbpg.on_host.backup import catchup, cluster, host
 
 
 def test_a_rewound_replica_starts_at_its_backup_label_and_not_at_the_primarys_checkpoint(disk):

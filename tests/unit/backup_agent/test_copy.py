@@ -6,12 +6,12 @@ from types import SimpleNamespace
 import pytest
 from tests.fakes.agent_host import SIZE, STAMP, STANZA, backup, data, history, records_in, segment, write_wal
 
-from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import datadirs, recovery
-from kbpg.backup.agent.instance import Instance
-from kbpg.backup.agent.planner import RecoveryPlan
-from kbpg.backup.agent.sources import WalSources
-from kbpg.backup.agent.wal_feeder import WalFeeder
+from kbpg.on_host.backup import datadirs, recovery
+from kbpg.on_host.backup.instance import Instance
+from kbpg.on_host.backup.planner import RecoveryPlan
+from kbpg.on_host.backup.sources import WalSources
+from kbpg.on_host.backup.wal_feeder import WalFeeder
+from kbpg.on_host.protocol import AgentError
 
 FULL = 'could not write to file "pg_wal/xlogtemp.29": No space left on device'
 EARLY = "2026-12-24 16:55:40 UTC [91] FATAL:  the database system is in recovery mode"

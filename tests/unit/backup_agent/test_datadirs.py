@@ -7,8 +7,8 @@ import pytest
 from tests.fakes.agent_host import STAMP, data
 from tests.fakes.shell_answers import answers_of
 
-from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import cluster, datadirs, host, promotion
+from kbpg.on_host.backup import cluster, datadirs, host, promotion
+from kbpg.on_host.protocol import AgentError
 from kbpg.services.data_directory import DataFact
 
 

@@ -4,13 +4,13 @@ import pytest
 from tests.fakes.agent_host import at, backup, configure, data
 from tests.fakes.agent_replies import PLANNED
 
-from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import cluster, datadirs, host, tablespaces
-from kbpg.backup.agent.delayed import PausedReplica
-from kbpg.backup.agent.instance import Instance
-from kbpg.backup.agent.messages import ExistingCopy, JobState, RestoreCopy, RestoreGoal
-from kbpg.backup.agent.planner import Target
 from kbpg.backup.operations.restore_copy import CopyRequest, is_reusable
+from kbpg.on_host.backup import cluster, datadirs, host, tablespaces
+from kbpg.on_host.backup.delayed import PausedReplica
+from kbpg.on_host.backup.instance import Instance
+from kbpg.on_host.backup.messages import ExistingCopy, JobState, RestoreCopy, RestoreGoal
+from kbpg.on_host.backup.planner import Target
+from kbpg.on_host.protocol import AgentError
 
 
 @pytest.fixture

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pytest
 from tests.fakes.agent_host import STANZA, configure, segment, write_wal
 
-from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import cluster
-from kbpg.backup.agent.disk_reserve import WriteProbe, discard_spooled_wal
-from kbpg.backup.agent.repository import LockBusy, Repo
-from kbpg.backup.agent.spool import Spool
+from kbpg.on_host.backup import cluster
+from kbpg.on_host.backup.disk_reserve import WriteProbe, discard_spooled_wal
+from kbpg.on_host.backup.repository import LockBusy, Repo
+from kbpg.on_host.backup.spool import Spool
+from kbpg.on_host.protocol import AgentError
 
 
 @pytest.mark.parametrize(

@@ -6,16 +6,24 @@ import time
 import pytest
 from tests.fakes.agent_replies import PLANNED
 
-from kbpg.agent.codec import to_json
-from kbpg.backup.agent import host, restoring
-from kbpg.backup.agent.jobs import Job
-from kbpg.backup.agent.messages import DONE, FAILED, INTERRUPTED, RUNNING, JobState, RestoreCopy, RestoreGoal
-from kbpg.backup.agent.planner import Target
+from kbpg.on_host.backup import host, restoring
+from kbpg.on_host.backup.jobs import Job
+from kbpg.on_host.backup.messages import (
+    DONE,
+    FAILED,
+    INTERRUPTED,
+    RUNNING,
+    JobState,
+    RestoreCopy,
+    RestoreGoal,
+)
+from kbpg.on_host.backup.planner import Target
+from kbpg.on_host.codec import to_json
 
 PROGRAM = """
 import os, signal, sys
 from pathlib import Path
-from kbpg.backup.agent import host, jobs, messages
+from kbpg.on_host.backup import host, jobs, messages
 
 host.STATE, host.TEMPORARY = (Path(__file__).with_name(name) for name in ("state", "temporary"))
 actions = {"finish": lambda: 42, "fail": lambda: 1 / 0, "die": lambda: os._exit(9), "hang": signal.pause}

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from kbpg.backup.agent import messages
-from kbpg.backup.agent.commands import HANDLERS, JOBS
-from kbpg.backup.agent.planner import Target
+from kbpg.on_host.backup import messages
+from kbpg.on_host.backup.commands import HANDLERS, JOBS
+from kbpg.on_host.backup.planner import Target
 
 ROLES = {"app": messages.LoginRole("SCRAM", "login")}
 ROLES_JSON = {"app": {"verifier": "SCRAM", "attributes": "login"}}

@@ -8,16 +8,16 @@ import pytest
 from tests.fakes.agent_host import NOON, STANZA, at, backup, configure, data, history, segment
 from tests.fakes.health_scenario import Scenario
 
-from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import host, object_lock, repository, s3
-from kbpg.backup.agent.cluster import LocalStatus
-from kbpg.backup.agent.repository import ArchivedFile, Repo
-from kbpg.backup.agent.sources import WalSources
-from kbpg.backup.agent.uploader import Uploader
 from kbpg.backup.health.object_lock import protection_queries
 from kbpg.backup.services.backup_state import BackupState, BackupStateFact
 from kbpg.health.finding import Severity
 from kbpg.inventory.backup import Backup
+from kbpg.on_host.backup import host, object_lock, repository, s3
+from kbpg.on_host.backup.cluster import LocalStatus
+from kbpg.on_host.backup.repository import ArchivedFile, Repo
+from kbpg.on_host.backup.sources import WalSources
+from kbpg.on_host.backup.uploader import Uploader
+from kbpg.on_host.protocol import AgentError
 from kbpg.services.files import FileState
 
 DAY = 24 * 60

@@ -10,17 +10,17 @@ from tests.fakes.agent_replies import COMMIT
 from tests.fakes.local_agent import LocalHost
 
 import kbpg
-from kbpg.backup.agent import messages
-from kbpg.backup.agent.planner import RecoveryPlan, Target
 from kbpg.backup.services.agent import call_agent, run_job
 from kbpg.errors import HostError
+from kbpg.on_host.backup import messages
+from kbpg.on_host.backup.planner import RecoveryPlan, Target
 from kbpg.services.agent_client import AgentFailed
 
 pytestmark = pytest.mark.external
 
 SINGLE_FILE = "1d8b9d5"
 CURRENT = "current"
-PACKAGED = ("60160ab", "98a6183b", "6605ff9a", CURRENT)
+PACKAGED = ("60160ab", "98a6183b", "6605ff9a", "bced4ff0", CURRENT)
 SINGLE_FILE_LAUNCHER = """
 import os, sys
 os.environ["PGDATA"] = os.path.dirname(__file__) + "/data/pgdata"
@@ -37,7 +37,7 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 sys.path.insert(0, SOURCE)
-from kbpg.backup.agent import cluster, commands, host, planner, repository, restoring
+from kbpg.on_host.backup import cluster, commands, host, planner, repository, restoring
 
 for name in ("CONFIG", "PATRONI", "STATE", "LIVE_MOUNTS", "TEMPORARY"):
     setattr(host, name, Path(__file__).with_name(name.lower()))
@@ -92,6 +92,8 @@ def source_of(tmp_path_factory):
 def install(disk, tmp_path, source_of):
     def install_release(release):
         code = SINGLE_FILE_LAUNCHER if release == SINGLE_FILE else LAUNCHER
+        if release != CURRENT:
+            code = code.replace("kbpg.on_host.backup", "kbpg.backup" + ".agent")
         launcher = tmp_path / "launcher.py"
         launcher.write_text(f"SOURCE = {str(source_of(release))!r}\n{code}")
         return LocalHost(launcher)

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from tests.fakes.small_cluster import context
 
-from kbpg.backup import agent
-from kbpg.backup.agent import host
-from kbpg.backup.agent.commands import HANDLERS
 from kbpg.backup.services import pgbackrest
+from kbpg.on_host import backup as agent
+from kbpg.on_host.backup import host
+from kbpg.on_host.backup.commands import HANDLERS
 from kbpg.services.agent_zip import SHARED_BY_AGENTS
 from kbpg.services.templates import templates_directory
 

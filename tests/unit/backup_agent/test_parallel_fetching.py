@@ -4,9 +4,9 @@ from threading import Barrier
 
 from tests.fakes.agent_host import data, segment
 
-from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import catchup, host
-from kbpg.backup.agent.repository import Repo
+from kbpg.on_host.backup import catchup, host
+from kbpg.on_host.backup.repository import Repo
+from kbpg.on_host.protocol import AgentError
 
 
 def test_nothing_after_a_failed_download_reaches_pg_wal(archive, monkeypatch):

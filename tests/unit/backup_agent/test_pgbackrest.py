@@ -5,12 +5,12 @@ import json
 import pytest
 from tests.fakes.agent_host import STANZA, configure
 
-from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import host, info_files, repository
-from kbpg.backup.agent.catalog import OTHER_KEY
-from kbpg.backup.agent.cluster import LocalStatus
-from kbpg.backup.agent.repository import Repo
-from kbpg.backup.agent.scheduler import BackupScheduler, RepoSchedule
+from kbpg.on_host.backup import host, info_files, repository
+from kbpg.on_host.backup.catalog import OTHER_KEY
+from kbpg.on_host.backup.cluster import LocalStatus
+from kbpg.on_host.backup.repository import Repo
+from kbpg.on_host.backup.scheduler import BackupScheduler, RepoSchedule
+from kbpg.on_host.protocol import AgentError
 
 
 def test_the_error_is_extracted_from_the_log():

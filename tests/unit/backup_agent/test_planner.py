@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 from tests.fakes.agent_host import SIZE, at, backup, history, segment
 
-from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent.catalog import Catalog, Cutover, Position
-from kbpg.backup.agent.planner import Planner, Target, WalRecord
+from kbpg.on_host.backup.catalog import Catalog, Cutover, Position
+from kbpg.on_host.backup.planner import Planner, Target, WalRecord
+from kbpg.on_host.protocol import AgentError
 from kbpg.wal import History, format_lsn
 
 # A restore at minute 30 went back to LSN 100; timeline 1 had served until then

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kbpg.backup.agent import backups, host
-from kbpg.backup.agent.repository import ArchivedFile, Repo
+from kbpg.on_host.backup import backups, host
+from kbpg.on_host.backup.repository import ArchivedFile, Repo
 
 UPGRADES = {"archive/kb-18/18-1": ("17", 200), "archive/kb-17/17-1": ("16", 100)}
 

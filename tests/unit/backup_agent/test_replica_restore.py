@@ -5,10 +5,10 @@ import os
 import pytest
 from tests.fakes.agent_host import SIZE, backup, history, segment
 
-from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import cluster, host, replica_restore
-from kbpg.backup.agent.catalog import Catalog
-from kbpg.backup.agent.replica_restore import Primary, choose_backup
+from kbpg.on_host.backup import cluster, host, replica_restore
+from kbpg.on_host.backup.catalog import Catalog
+from kbpg.on_host.backup.replica_restore import Primary, choose_backup
+from kbpg.on_host.protocol import AgentError
 
 PRIMARY = Primary(
     identifier=77,

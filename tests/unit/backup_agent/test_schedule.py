@@ -5,11 +5,16 @@ from dataclasses import replace
 import pytest
 from tests.fakes.agent_host import NOON, SETTINGS, STANZA, at, backup, history
 
-from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import backups
-from kbpg.backup.agent.repository import Repo
-from kbpg.backup.agent.schedule import backup_due, full_backups_to_keep, last_scheduled_time, restore_test_due
-from kbpg.backup.agent.scheduler import RepoSchedule
+from kbpg.on_host.backup import backups
+from kbpg.on_host.backup.repository import Repo
+from kbpg.on_host.backup.schedule import (
+    backup_due,
+    full_backups_to_keep,
+    last_scheduled_time,
+    restore_test_due,
+)
+from kbpg.on_host.backup.scheduler import RepoSchedule
+from kbpg.on_host.protocol import AgentError
 
 HOUR, DAY = 60, 1440
 YESTERDAY = backup(-DAY, kind="incremental")

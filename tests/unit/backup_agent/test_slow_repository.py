@@ -3,9 +3,9 @@
 import pytest
 from tests.fakes.agent_host import STANZA
 
-from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import repository
-from kbpg.backup.agent.repository import PATIENT, QUICK, Repo, run_pgbackrest
+from kbpg.on_host.backup import repository
+from kbpg.on_host.backup.repository import PATIENT, QUICK, Repo, run_pgbackrest
+from kbpg.on_host.protocol import AgentError
 
 REPO = Repo(2, STANZA)
 QUERIES = pytest.mark.parametrize(

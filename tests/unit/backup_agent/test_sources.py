@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 from tests.fakes.agent_host import SIZE, STANZA, at, history, records_in, segment, write_wal
 
-from kbpg.backup.agent import host
-from kbpg.backup.agent.planner import WalRecord
-from kbpg.backup.agent.sources import WalSources, parse_waldump
+from kbpg.on_host.backup import host
+from kbpg.on_host.backup.planner import WalRecord
+from kbpg.on_host.backup.sources import WalSources, parse_waldump
 
 
 @pytest.fixture(autouse=True)
@@ -19,7 +19,7 @@ def waldump(monkeypatch):
             WalRecord(start + n, n, at(n)) for n in range(len(records_in(min(Path(directory).iterdir()))))
         ]
 
-    monkeypatch.setattr("kbpg.backup.agent.sources._waldump", records)
+    monkeypatch.setattr("kbpg.on_host.backup.sources._waldump", records)
 
 
 def readable():

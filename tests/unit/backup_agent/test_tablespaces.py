@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from tests.fakes.agent_host import STAMP, configure, data
 
-from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import datadirs, host, tablespaces
+from kbpg.on_host.backup import datadirs, host, tablespaces
+from kbpg.on_host.protocol import AgentError
 
 VERSION, LINK = "PG_16_0", "pg_tblspc/16400"
 

@@ -3,12 +3,12 @@
 import pytest
 from tests.fakes.agent_host import STANZA, backup, configure, segment
 
-from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import backups, cluster, replica_backup
-from kbpg.backup.agent.backup_watch import ARCHIVE_STALL_TIMEOUT, COPYING, BackupWatch
-from kbpg.backup.agent.cluster import LocalStatus
-from kbpg.backup.agent.host import ReplicaBackups
-from kbpg.backup.agent.repository import Repo
+from kbpg.on_host.backup import backups, cluster, replica_backup
+from kbpg.on_host.backup.backup_watch import ARCHIVE_STALL_TIMEOUT, COPYING, BackupWatch
+from kbpg.on_host.backup.cluster import LocalStatus
+from kbpg.on_host.backup.host import ReplicaBackups
+from kbpg.on_host.backup.repository import Repo
+from kbpg.on_host.protocol import AgentError
 
 REPO = Repo(1, STANZA)
 ADDRESSES = {"db-2": "192.0.2.2", "db-3": "192.0.2.3"}

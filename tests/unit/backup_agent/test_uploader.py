@@ -9,11 +9,11 @@ from types import SimpleNamespace
 import pytest
 from tests.fakes.agent_host import STANZA, configure, data, records_in, segment, write_wal
 
-from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import cluster, host, uploader
-from kbpg.backup.agent.repository import Repo
-from kbpg.backup.agent.sources import WalSources
-from kbpg.backup.agent.spool import Spool, ready_files
+from kbpg.on_host.backup import cluster, host, uploader
+from kbpg.on_host.backup.repository import Repo
+from kbpg.on_host.backup.sources import WalSources
+from kbpg.on_host.backup.spool import Spool, ready_files
+from kbpg.on_host.protocol import AgentError
 
 REPO, NAME = Repo(1, STANZA), segment(5, 2)
 

@@ -9,16 +9,16 @@ from types import SimpleNamespace
 import pytest
 from tests.fakes.agent_host import SIZE, STANZA, at, backup, data, history, segment, write_wal
 
-from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import backups, cluster, host, info_files, restoring, verification
-from kbpg.backup.agent.cluster import LocalStatus
-from kbpg.backup.agent.file_checks import SAMPLE
-from kbpg.backup.agent.messages import LatestCommit, RestoreCopy, RestoreGoal
-from kbpg.backup.agent.planner import Target
-from kbpg.backup.agent.repository import ArchivedFile, PgBackRestError, Repo
-from kbpg.backup.agent.spool import Spool
-from kbpg.backup.agent.verdict import BACKUPS
-from kbpg.backup.agent.verifier import INTERVALS, Verifier
+from kbpg.on_host.backup import backups, cluster, host, info_files, restoring, verification
+from kbpg.on_host.backup.cluster import LocalStatus
+from kbpg.on_host.backup.file_checks import SAMPLE
+from kbpg.on_host.backup.messages import LatestCommit, RestoreCopy, RestoreGoal
+from kbpg.on_host.backup.planner import Target
+from kbpg.on_host.backup.repository import ArchivedFile, PgBackRestError, Repo
+from kbpg.on_host.backup.spool import Spool
+from kbpg.on_host.backup.verdict import BACKUPS
+from kbpg.on_host.backup.verifier import INTERVALS, Verifier
+from kbpg.on_host.protocol import AgentError
 
 REPO = Repo(1, STANZA)
 PRIMARY = LocalStatus(True, 1, 9 * SIZE)

@@ -11,8 +11,6 @@ import pytest
 from tests.fakes.small_cluster import CREDENTIALS, context
 
 from kbpg.__main__ import run_command_line
-from kbpg.backup.agent.messages import Loaded
-from kbpg.backup.agent.planner import Target
 from kbpg.backup.cli.recovery_target import parse_target, parse_time
 from kbpg.backup.cli.restore import _confirm_fewer_replicas, _load_partial_restore, _validate_clone_inventory
 from kbpg.backup.operations import delayed_replica, restore_copy
@@ -21,6 +19,8 @@ from kbpg.capabilities import CAPABILITIES
 from kbpg.cli.console import Console
 from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
+from kbpg.on_host.backup.messages import Loaded
+from kbpg.on_host.backup.planner import Target
 from kbpg.secret import Secret
 
 

@@ -9,7 +9,6 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.health_scenario import INVENTORY, Scenario, context
 
-from kbpg.backup.agent.verdict import BACKUPS, LAST_SEGMENT, Verdict
 from kbpg.backup.services.backup_state import BackupStateFact
 from kbpg.cluster.assessment.promises import Outcome, Promise
 from kbpg.cluster.assessment.queries import AssessmentQueries
@@ -26,6 +25,7 @@ from kbpg.health.diagnose import run_checks
 from kbpg.health.finding import Severity
 from kbpg.health.promise_queries import MAX_OTHER_DATABASES, diagnosis_probes, status_probes
 from kbpg.hosts.host import Output
+from kbpg.on_host.backup.verdict import BACKUPS, LAST_SEGMENT, Verdict
 from kbpg.resources.patroni import DynamicConfig
 from kbpg.resources.rolling import OneNodeAtATime, RestartOrder
 from kbpg.services.host_probes import ProbeResult, ProbesFact, StoredProbesFact

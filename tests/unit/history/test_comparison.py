@@ -2,9 +2,9 @@
 
 import pytest
 
-from kbpg.history.agent.model import HOUR, LoadPoint, Statement, StatementTotal, TimeRange, Usage
 from kbpg.history.health.comparison import Workload, find_changes
 from kbpg.history.health.timeline import load_over_time
+from kbpg.on_host.history.model import HOUR, LoadPoint, Statement, StatementTotal, TimeRange, Usage
 
 
 def hour(calls, seconds, queryid=1, text="SELECT a"):

@@ -8,15 +8,15 @@ from unittest.mock import Mock
 import pytest
 from tests.fakes.history_hosts import new_host, read  # noqa: F401 (a fixture)
 
-from kbpg.agent.protocol import AgentError
 from kbpg.errors import KbpgError
-from kbpg.history.agent import retention, store
-from kbpg.history.agent.messages import StatementFilter
-from kbpg.history.agent.minute import Counters, Minute, Wait
-from kbpg.history.agent.model import DAY, HOUR, MINUTE, OTHER_QUERYID, PrimaryChange, Statement, TimeRange
-from kbpg.history.agent.store import MB
 from kbpg.history.drills import hooks
 from kbpg.history.services.reader import HistoryUnavailable
+from kbpg.on_host.history import retention, store
+from kbpg.on_host.history.messages import StatementFilter
+from kbpg.on_host.history.minute import Counters, Minute, Wait
+from kbpg.on_host.history.model import DAY, HOUR, MINUTE, OTHER_QUERYID, PrimaryChange, Statement, TimeRange
+from kbpg.on_host.history.store import MB
+from kbpg.on_host.protocol import AgentError
 
 # ruff: noqa: F811
 ALWAYS = TimeRange(0, 10_000 * DAY)

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kbpg.history.agent.scrub import ELLIPSIS, MAX_LENGTH, scrub
+from kbpg.on_host.history.scrub import ELLIPSIS, MAX_LENGTH, scrub
 
 SECRET = "Z"
 contents = st.lists(st.sampled_from([SECRET, *"'\"\\$;( \né", "$$", "$a$", "--", "/*", "*/", "E'"])).map(

@@ -7,12 +7,12 @@ import pytest
 from tests.fakes import small_cluster
 from tests.fakes.health_scenario import INVENTORY, Scenario
 
-from kbpg.history.agent.settings import RecorderStatus
 from kbpg.history.health.status import STATUS
 from kbpg.history.services.collector import CollectorStatusFact, collector_settings
 from kbpg.history.steps import s09_history
 from kbpg.hosts.host import Output
 from kbpg.inventory.types import METRICS_ROLE
+from kbpg.on_host.history.settings import RecorderStatus
 from kbpg.secret import Secret
 from kbpg.services.docker import HISTORY_CONTAINER
 from kbpg.services.postgres import max_connections

@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given, strategies
 from tests.fakes.history_hosts import new_host, read  # noqa: F401 (a fixture)
 
-from kbpg.history.agent.messages import StatementFilter
-from kbpg.history.agent.minute import Counters, LockWait, Minute, Wait
-from kbpg.history.agent.model import MINUTE, Blocker, Statement, TimeRange
-from kbpg.history.agent.scrub import ELLIPSIS, scrub
-from kbpg.history.agent.shape import find_shape
-from kbpg.history.agent.variants import group_variants
 from kbpg.history.health.comparison import Workload, find_changes
 from kbpg.history.health.statements import sum_variants
 from kbpg.history.health.waits import sum_by_blocker, sum_by_statement
+from kbpg.on_host.history.messages import StatementFilter
+from kbpg.on_host.history.minute import Counters, LockWait, Minute, Wait
+from kbpg.on_host.history.model import MINUTE, Blocker, Statement, TimeRange
+from kbpg.on_host.history.scrub import ELLIPSIS, scrub
+from kbpg.on_host.history.shape import find_shape
+from kbpg.on_host.history.variants import group_variants
 
 FIRST, SECOND, BOTH = TimeRange(0, 60), TimeRange(60, 120), TimeRange(0, 120)
 LISTS = [

@@ -6,7 +6,7 @@ from kbpg.errors import InventoryError
 from kbpg.inventory.load import parse
 from kbpg.inventory.patches import needed_patches
 from kbpg.inventory.template import Answers, NamedAddress, render_inventory, template_path
-from kbpg.node.watchdog import Timers
+from kbpg.on_host.node.watchdog import Timers
 from kbpg.services.templates import templates_directory
 
 DB = tuple(NamedAddress(f"db{number}", f"192.0.2.{number}") for number in (1, 2, 3))

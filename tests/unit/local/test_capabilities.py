@@ -20,7 +20,7 @@ from kbpg.cli.app import CORE_COMMANDS, help_sections
 from kbpg.engine.capability import Capabilities, Capability, HookKind, Hooks
 from kbpg.engine.context import Context
 from kbpg.engine.options import Options
-from kbpg.migration.agent import UPGRADE
+from kbpg.on_host.migration import UPGRADE
 from kbpg.steps.hooks import InstallHooks
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.backup.agent.host import DATA
+from kbpg.on_host.backup.host import DATA
 from kbpg.services.layout import CONTAINER_DATA_PATH, PATRONI_STOP_TIMEOUT
 
 pytestmark = pytest.mark.slow  # whichever test runs first parses all of the source
@@ -50,7 +50,7 @@ def test_shared_paths_uid_and_messages_are_defined_once(text: str, home: str) ->
 def test_only_the_backup_agent_repeats_the_data_path() -> None:
     """It cannot import the layout."""
     homes = [name for name, tree in trees().items() if any(CONTAINER_DATA_PATH in c for c in constants(tree))]
-    assert homes == ["backup/agent/host.py", "services/layout.py"]
+    assert homes == ["on_host/backup/host.py", "services/layout.py"]
     assert str(DATA.parent) == CONTAINER_DATA_PATH
 
 

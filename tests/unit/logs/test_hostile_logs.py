@@ -11,9 +11,9 @@ from tests.unit.logs.test_log_parsing import PATRONI, SERVER, SESSION, entries
 from kbpg.health.checks.clients import check_unknown_prepared_statements
 from kbpg.health.incident_queries import Backend
 from kbpg.health.queries import UnknownStatementsFact
-from kbpg.history.agent import scrub
 from kbpg.hosts.host import Output
-from kbpg.log_parsing.formats import lines_without_client_text, without_time
+from kbpg.on_host.history import scrub
+from kbpg.on_host.log_parsing.formats import lines_without_client_text, without_time
 from kbpg.secret import mask_sql_passwords
 
 BACKEND = f"{SERVER}(client backend) "

@@ -6,10 +6,10 @@ from hypothesis import strategies as st
 from tests.fakes.small_cluster import context
 
 from kbpg.engine.journal import Redactor
-from kbpg.log_parsing.entries import MAX_ENTRY_LENGTH, EntryAssembler
-from kbpg.log_parsing.formats import without_time
-from kbpg.log_parsing.lines import EPOCH, LineSplitter, LogLine
-from kbpg.log_parsing.masking import mask_passwords
+from kbpg.on_host.log_parsing.entries import MAX_ENTRY_LENGTH, EntryAssembler
+from kbpg.on_host.log_parsing.formats import without_time
+from kbpg.on_host.log_parsing.lines import EPOCH, LineSplitter, LogLine
+from kbpg.on_host.log_parsing.masking import mask_passwords
 from kbpg.operations.logs.filters import Probes
 from kbpg.secret import Secret
 

@@ -14,13 +14,13 @@ import pytest
 from tests.fakes.syslog_certificates import create_certificates
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.log_parsing.lines import EPOCH
-from kbpg.log_shipping.agent import syslog
-from kbpg.log_shipping.agent.follower import Follower
-from kbpg.log_shipping.agent.log_files import HostLogs
-from kbpg.log_shipping.agent.settings import Settings
-from kbpg.log_shipping.agent.shipper import Shipper
 from kbpg.log_shipping.services.shipper import shipper_zip
+from kbpg.on_host.log_parsing.lines import EPOCH
+from kbpg.on_host.log_shipping import syslog
+from kbpg.on_host.log_shipping.follower import Follower
+from kbpg.on_host.log_shipping.log_files import HostLogs
+from kbpg.on_host.log_shipping.settings import Settings
+from kbpg.on_host.log_shipping.shipper import Shipper
 from kbpg.services.layout import LOG_SHIPPER
 
 ONE_ROUND = 0.9
@@ -207,7 +207,7 @@ def test_a_rejected_client_is_an_error(receiver, new_shipper, tmp_path):
 @pytest.mark.external
 def test_the_zip_has_all_that_it_imports(tmp_path):
     (tmp_path / "s.zip").write_bytes(shipper_zip())
-    code = "import sys; sys.path.insert(0, 's.zip'); import kbpg.log_shipping.agent.shipper"
+    code = "import sys; sys.path.insert(0, 's.zip'); import kbpg.on_host.log_shipping.shipper"
     subprocess.run([sys.executable, "-IS", "-c", code], cwd=tmp_path, check=True)
 
 

@@ -4,7 +4,7 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest.mock import Mock
 
-from kbpg.migration.agent import cutover
+from kbpg.on_host.migration import cutover
 
 
 def test_the_target_opens_only_after_catching_up_with_a_closed_source(monkeypatch):

@@ -5,11 +5,11 @@ from tests.fakes.failpoints import every_phase
 from tests.fakes.simulation import Simulation
 
 from kbpg.errors import Refused
-from kbpg.migration.agent.messages import Verified
 from kbpg.migration.operations import importing
 from kbpg.migration.operations.importing import Importer, Source
 from kbpg.migration.services import agent
 from kbpg.migration.services.state import Import, ImportPhase, find_import, read_state_files
+from kbpg.on_host.migration.messages import Verified
 from kbpg.services.agent_client import AgentFailed
 
 SOURCE = Source({"host": "source", "dbname": "shop", "user": "owner"}, {"passfile": "*:*:*:*:secret\n"})

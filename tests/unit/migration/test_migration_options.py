@@ -7,10 +7,10 @@ import pytest
 from tests.fakes.local_agent import LocalHost
 
 from kbpg.errors import UsageError
-from kbpg.migration.agent.commands import HANDLERS
-from kbpg.migration.agent.messages import IsOpen, MigrationRequest
 from kbpg.migration.cli.importing import parse_source
 from kbpg.migration.services.agent import _program, password_file
+from kbpg.on_host.migration.commands import HANDLERS
+from kbpg.on_host.migration.messages import IsOpen, MigrationRequest
 from kbpg.secret import Secret
 from kbpg.services.agent_client import AgentClient, AgentFailed
 

@@ -9,10 +9,10 @@ from tests.fakes.upgrade_simulation import UpgradeSimulation
 from tests.unit.migration.test_upgrade_failpoints import FINISH, FORCED_UNDO, IN_PLACE, LIVE, assert_united
 
 from kbpg.errors import Refused
-from kbpg.migration.agent.messages import OpenCluster
 from kbpg.migration.operations import recovery, routes
 from kbpg.migration.services import agent
 from kbpg.migration.services.state import UpgradePhase, read_state_files, serving_context
+from kbpg.on_host.migration.messages import OpenCluster
 from kbpg.operations.hooks import plan_recovery
 from kbpg.sites.operations import promotion
 from kbpg.sites.operations.cluster import SiteCluster

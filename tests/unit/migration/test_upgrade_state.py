@@ -11,7 +11,6 @@ from tests.fakes.small_cluster import context, knowing
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.errors import Refused
 from kbpg.hosts.host import Output
-from kbpg.migration.agent.obstacles import extension_versions
 from kbpg.migration.health.status import STATUS
 from kbpg.migration.operations.check import minor_release_obstacles
 from kbpg.migration.operations.nodes import new_dynamic_config
@@ -26,6 +25,7 @@ from kbpg.migration.services.state import (
     serving_context,
     side_context,
 )
+from kbpg.on_host.migration.obstacles import extension_versions
 from kbpg.services.files import FileState
 from kbpg.services.state_file import UPGRADE_STATE
 from kbpg.steps import s02_patroni, s03_haproxy, s04_pgbouncer

@@ -4,8 +4,8 @@ import time
 
 import pytest
 
-from kbpg.node.clock import SteadyTime
-from kbpg.node.leases import Leases
+from kbpg.on_host.node.clock import SteadyTime
+from kbpg.on_host.node.leases import Leases
 
 
 @pytest.fixture

@@ -15,8 +15,8 @@ from pysyncobj import SyncObj, journal, serializer
 from pysyncobj.utility import TcpUtility
 from tests.fakes.ports import reserved_port
 
-from kbpg.node import raft_log
-from kbpg.node.adapter import leases, raft
+from kbpg.on_host.node import raft_log
+from kbpg.on_host.node.adapter import leases, raft
 from kbpg.services.raft import _parse_status
 
 LOCK = {"ttl": 8, "handle_raft_error": False, "prevValue": "holder"}

@@ -5,9 +5,9 @@ from unittest.mock import Mock
 import pytest
 from patroni.dcs import Member
 
-from kbpg.node import election as module
-from kbpg.node.adapter.hooks import _MemberStatus  # patroni.ha cannot be imported first
-from kbpg.node.adapter.rivals import find_rivals
+from kbpg.on_host.node import election as module
+from kbpg.on_host.node.adapter.hooks import _MemberStatus  # patroni.ha cannot be imported first
+from kbpg.on_host.node.adapter.rivals import find_rivals
 
 
 def status(received, replayed, **more):

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from kbpg.node.extension import Extension
+from kbpg.on_host.node.extension import Extension
 
 
 @pytest.fixture

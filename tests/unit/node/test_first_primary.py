@@ -5,10 +5,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from kbpg.node import first_primary, startup
-from kbpg.node.adapter.node import Node
-from kbpg.node.adapter.settings import Settings, listed_hosts
-from kbpg.node.extension import Extension
+from kbpg.on_host.node import first_primary, startup
+from kbpg.on_host.node.adapter.node import Node
+from kbpg.on_host.node.adapter.settings import Settings, listed_hosts
+from kbpg.on_host.node.extension import Extension
 
 PREFIX, OWN, OTHER = "/service/kb/", "192.0.2.1", "192.0.2.12"
 REST = {"restapi": {"connect_address": f"{OWN}:8008"}}

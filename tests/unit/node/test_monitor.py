@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from kbpg.node import fencing, monitor, probes
-from kbpg.node.adapter import node as adapter
+from kbpg.on_host.node import fencing, monitor, probes
+from kbpg.on_host.node.adapter import node as adapter
 from kbpg.services.patroni import STALLS, NodeFact
 
 GB = 1 << 30
@@ -222,7 +222,7 @@ def test_a_shutdown_checkpoint_that_advances_is_not_cut_short(
         f"wchar: {second * pages * 8192}\nState: {state}\nvoluntary_ctxt_switches: {second * waits}\n"
         for second in range(60)
     )
-    monkeypatch.setattr("kbpg.node.shutdown.read_checkpointer", lambda: next(samples))
+    monkeypatch.setattr("kbpg.on_host.node.shutdown.read_checkpointer", lambda: next(samples))
     node.ha.state_handler.configure_mock(state="stopping", role="primary")
     node.ha.is_leader = lambda: False
     node.ha.patroni.received_sigterm = False

@@ -9,10 +9,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from kbpg import node
 from kbpg.engine.model import ABSENT
-from kbpg.node.adapter.hooks import ENDPOINTS
-from kbpg.node.adapter.launch import ALL_HOOKS, find_mismatches
+from kbpg.on_host import node
+from kbpg.on_host.node.adapter.hooks import ENDPOINTS
+from kbpg.on_host.node.adapter.launch import ALL_HOOKS, find_mismatches
 from kbpg.resources.former_scripts import RemovedFormerScripts
 from kbpg.services.node_package import guard_of, node_zip, patroni_command
 from kbpg.services.templates import templates_directory
@@ -32,7 +32,9 @@ def imports(path):
 
 
 def directories_with(pattern):
-    paths = (path for path in PACKAGE.parent.rglob("*.py") if not path.is_relative_to(templates_directory()))
+    paths = (
+        path for path in PACKAGE.parents[1].rglob("*.py") if not path.is_relative_to(templates_directory())
+    )
     return {path.parent for path in paths if re.search(pattern, path.read_text(encoding="utf-8"))}
 
 
@@ -41,13 +43,13 @@ def test_only_the_adapter_touches_patroni():
 
 
 def test_the_controller_which_has_no_patroni_imports_none_of_the_modules():
-    importers = directories_with(r"\n *(from|import) kbpg\.node\b(?!\.main import main\n)")
+    importers = directories_with(r"\n *(from|import) kbpg\.on_host\.node\b(?!\.main import main\n)")
     assert importers == {PACKAGE, PACKAGE / "adapter"}
 
 
 def test_it_imports_only_what_is_shipped():
     names = {name for path in PACKAGE.rglob("*.py") for name in imports(path)}
-    own = {name.split(".")[1] for name in names if name.startswith("kbpg.")}
+    own = {name.split(".")[2] for name in names if name.startswith("kbpg.")}
     assert own == {"node", "checkpointer", "durable", "own_sessions", "wal"}
 
 
@@ -73,10 +75,12 @@ def test_the_manual_lists_every_hook_endpoint_and_patch():
 def test_a_running_process_still_imports_from_a_file_that_was_replaced(tmp_path):
     (tmp_path / "node.zip").write_bytes(node_zip())
     (tmp_path / "new").write_bytes(b"another version")
-    later = "os.replace('new', 'node.zip'); from kbpg.node import decisions; print(decisions.__name__)\n"
+    later = (
+        "os.replace('new', 'node.zip'); from kbpg.on_host.node import decisions; print(decisions.__name__)\n"
+    )
     argv = [sys.executable, "-Si", "node.zip"]
     done = subprocess.run(argv, input=later, cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert done.stdout == "kbpg.node.decisions\n", done.stderr
+    assert done.stdout == "kbpg.on_host.node.decisions\n", done.stderr
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kbpg.node.peer import Peer
+from kbpg.on_host.node.peer import Peer
 
 
 @pytest.mark.parametrize(

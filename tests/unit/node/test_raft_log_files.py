@@ -5,7 +5,7 @@ import os
 import pytest
 from pysyncobj.journal import FileJournal, MetaStorer
 
-from kbpg.node import raft_log
+from kbpg.on_host.node import raft_log
 
 ENTRIES = [(b"\x01", 1, 0), (b"a" * 700, 2, 1), (b"b", 3, 1)]
 

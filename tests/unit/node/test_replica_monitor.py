@@ -5,12 +5,12 @@ from unittest.mock import Mock
 import pytest
 from tests.unit.node.test_monitor import Node
 
-from kbpg.node import probes, replica, rest
-from kbpg.node.adapter import hooks
-from kbpg.node.adapter import node as adapter
-from kbpg.node.adapter.replica import resume_replay
-from kbpg.node.adapter.settings import Settings
-from kbpg.node.extension import Extension
+from kbpg.on_host.node import probes, replica, rest
+from kbpg.on_host.node.adapter import hooks
+from kbpg.on_host.node.adapter import node as adapter
+from kbpg.on_host.node.adapter.replica import resume_replay
+from kbpg.on_host.node.adapter.settings import Settings
+from kbpg.on_host.node.extension import Extension
 
 
 @pytest.fixture

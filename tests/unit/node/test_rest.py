@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from kbpg.node import rest
-from kbpg.node.adapter.node import Node
-from kbpg.node.probes import Sample
+from kbpg.on_host.node import rest
+from kbpg.on_host.node.adapter.node import Node
+from kbpg.on_host.node.probes import Sample
 
 PUBLISHED = 500
 

@@ -5,9 +5,9 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from kbpg.node import rewind
-from kbpg.node.adapter import rewind as hooks
-from kbpg.node.probes import MB
+from kbpg.on_host.node import rewind
+from kbpg.on_host.node.adapter import rewind as hooks
+from kbpg.on_host.node.probes import MB
 
 
 def leader_cursor(ha):

@@ -3,7 +3,7 @@
 from pathlib import Path
 from unittest.mock import Mock
 
-from kbpg.node import rewind
+from kbpg.on_host.node import rewind
 
 
 def test_a_rewind_succeeds_if_the_parent_of_the_data_directory_is_not_writable(tmp_path, monkeypatch):

@@ -11,8 +11,8 @@ def test_a_demotion_is_aborted_only_once_it_has_stalled(tmp_path, monkeypatch):
     node = TwoSites(tmp_path, monkeypatch).first.node
     aborted = threading.Event()
     has_stalled = MagicMock(side_effect=[False, False, True])
-    monkeypatch.setattr("kbpg.node.site.ShutdownTimer.has_stalled", has_stalled)
-    monkeypatch.setattr("kbpg.node.site.POLL_INTERVAL", 0.001)
+    monkeypatch.setattr("kbpg.on_host.node.site.ShutdownTimer.has_stalled", has_stalled)
+    monkeypatch.setattr("kbpg.on_host.node.site.POLL_INTERVAL", 0.001)
     node.postgres.stop = lambda mode, checkpoint: aborted.wait(HANG_TIMEOUT)
     node.postgres.terminate_postmaster = lambda *_: aborted.set()
     node.site.demote()

@@ -2,7 +2,7 @@
 
 from unittest.mock import Mock
 
-from kbpg.node import table_statistics
+from kbpg.on_host.node import table_statistics
 
 
 def test_it_queries_once_per_timeline_and_in_its_own_session(monkeypatch):

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 from patroni.log import PatroniLogger
 
-from kbpg.node import threads
+from kbpg.on_host.node import threads
 
 
 @pytest.fixture(autouse=True)

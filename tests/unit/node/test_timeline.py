@@ -5,10 +5,10 @@ from types import SimpleNamespace as Fake
 
 import pytest
 
-from kbpg.node import decisions
-from kbpg.node.adapter.node import Node
-from kbpg.node.decisions import TimelineReport
-from kbpg.node.timeline import TimelineCheck
+from kbpg.on_host.node import decisions
+from kbpg.on_host.node.adapter.node import Node
+from kbpg.on_host.node.decisions import TimelineReport
+from kbpg.on_host.node.timeline import TimelineCheck
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ import pytest
 
 from kbpg.credentials import certificates
 from kbpg.credentials.certificate_store import SubjectAltNames
-from kbpg.node import peer, tls
-from kbpg.node.adapter import hooks
+from kbpg.on_host.node import peer, tls
+from kbpg.on_host.node.adapter import hooks
 
 LOCAL = "127.0.0.1"
 

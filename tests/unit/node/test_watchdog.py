@@ -43,7 +43,7 @@ from kbpg.inventory import rules
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import PRESETS
 from kbpg.inventory.services import Timers
-from kbpg.node import watchdog
+from kbpg.on_host.node import watchdog
 
 TEMPLATES = Path(__file__).parents[3] / "templates"
 LATE = 1.0
@@ -338,7 +338,9 @@ def attended(tmp_path: Path) -> Iterator[tuple[subprocess.Popen[bytes], int, sub
     """The watchdog's process, the command that it started, and the process named in the socket's lock file."""
     (tmp_path / "postgres").symlink_to(shutil.which("sleep") or "")
     device = str(tmp_path / "device")
-    code = f"from kbpg.node import watchdog as w; w.DEVICE = w.Path({device!r}); w.run(w.sys.argv[1:])"
+    code = (
+        f"from kbpg.on_host.node import watchdog as w; w.DEVICE = w.Path({device!r}); w.run(w.sys.argv[1:])"
+    )
     starts = [sys.executable, "-Bc", code, "sh", "-c"]
     script = 'trap "exit 5" TERM; echo $$; while :; do sleep 0.05; done'
     environment = {**os.environ, "PGDATA": str(tmp_path)}

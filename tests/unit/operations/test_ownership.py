@@ -12,7 +12,7 @@ from tests.fakes.small_cluster import context
 
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.hosts.host import Output
-from kbpg.log_shipping.agent.settings import CONTAINERS_DIR
+from kbpg.on_host.log_shipping.settings import CONTAINERS_DIR
 from kbpg.operations.uninstall import HostFootprint, find_ownership_problems, read_host_footprints
 from kbpg.services.data_directory import DataState, Ownership
 from kbpg.services.docker import ContainersFact, ImagesFact

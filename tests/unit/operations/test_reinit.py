@@ -14,7 +14,6 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context, looking
 from tests.fakes.steps import ALL_STEPS
 
-from kbpg.backup.agent.messages import ReplicaRestore
 from kbpg.backup.operations import reinit as from_backup
 from kbpg.cluster.patroni_change import PatroniRefused
 from kbpg.cluster.replicas import ReplicaInspector
@@ -24,6 +23,7 @@ from kbpg.errors import CommandFailed, CommandTimeout, HostError, NotConverged, 
 from kbpg.health import repair as acts
 from kbpg.health.finding import Action, Repair
 from kbpg.hosts.host import Output
+from kbpg.on_host.backup.messages import ReplicaRestore
 from kbpg.operations import reinit
 from kbpg.operations.reinit import (
     reinitialize,

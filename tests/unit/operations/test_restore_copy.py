@@ -7,7 +7,6 @@ from tests.fakes.agent_replies import COMMIT, PLANNED, RESTORED
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context
 
-from kbpg.backup.agent.messages import ExistingCopy, JobState, RestoreCopy, RestoreGoal, Selection
 from kbpg.backup.cli.recovery_target import parse_target
 from kbpg.backup.operations import (
     restore_copy,
@@ -18,6 +17,7 @@ from kbpg.backup.services import agent
 from kbpg.backup.services.restore_state import COPY, COPYING, Cutover
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.errors import HostError, Refused
+from kbpg.on_host.backup.messages import ExistingCopy, JobState, RestoreCopy, RestoreGoal, Selection
 from kbpg.phases import RecordedProgress
 from kbpg.services.agent_client import AgentFailed
 

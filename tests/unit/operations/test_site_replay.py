@@ -4,8 +4,8 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from kbpg.backup.agent.messages import ArchiveComparison
 from kbpg.errors import HostError
+from kbpg.on_host.backup.messages import ArchiveComparison
 from kbpg.sites.operations import replay
 
 SEGMENT = "000000010000000000000007"

@@ -8,8 +8,6 @@ from tests.fakes.agent_replies import PLANNED, RESTORED
 from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.small_cluster import context, knowing, runtime
 
-from kbpg.agent.codec import to_json
-from kbpg.backup.agent.planner import Target
 from kbpg.backup.resources.initial_restore import (
     InitialData,
     NoInterruptedRestore,
@@ -20,6 +18,8 @@ from kbpg.engine.compare import compare
 from kbpg.engine.model import Placed
 from kbpg.errors import Refused
 from kbpg.hosts.host import Output
+from kbpg.on_host.backup.planner import Target
+from kbpg.on_host.codec import to_json
 from kbpg.resources.identity import is_disaster_recovery, restore_source_identifier
 from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.files import FileFact, FileState

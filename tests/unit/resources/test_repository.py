@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 from tests.fakes.small_cluster import context
 
-from kbpg.backup.agent.catalog import OTHER_KEY
 from kbpg.backup.resources.repository import (
     HEADER_BYTES,
     PLAINTEXT_HEADER,
@@ -26,6 +25,7 @@ from kbpg.backup.steps.s07_backup import stages
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import Change
 from kbpg.hosts.host import Output
+from kbpg.on_host.backup.catalog import OTHER_KEY
 from kbpg.secret import Secret
 from kbpg.services.layout import host_paths
 

@@ -16,7 +16,7 @@ from tests.fakes.waiting import HANG_TIMEOUT, until
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Runtime
 from kbpg.hosts.host import Output
-from kbpg.log_parsing.lines import LineSplitter
+from kbpg.on_host.log_parsing.lines import LineSplitter
 from kbpg.operations.logs.transfer import LogRequest
 from kbpg.services import saved_logs
 from kbpg.services.saved_logs import RETIRED_PREFIX, remove_container_keeping_log, remove_retired_containers

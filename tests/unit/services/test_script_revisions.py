@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kbpg import node
+from kbpg.on_host import node
 from kbpg.services.files import combined_digest
 from kbpg.services.scripts import PGBOUNCER_LAUNCHER, PGBOUNCER_PROCESSES, WAL_RECEIVER
 
@@ -29,7 +29,7 @@ def test_each_edit_was_checked_for_whether_it_needs_a_restart(script):
 def test_each_edit_of_the_node_package_was_checked_for_whether_it_needs_a_restart():
     digest = combined_digest(path.read_bytes() for path in sorted(Path(node.__file__).parent.rglob("*.py")))
     assert digest == REVIEWED_NODE_PACKAGE, (
-        f"kbpg.node changed. Put {digest} into REVIEWED_NODE_PACKAGE. If its behaviour changed, also raise"
+        f"kbpg.on_host.node changed. Put {digest} into REVIEWED_NODE_PACKAGE. If its behaviour changed, also raise"
         " NODE_REVISION in services/node_package.py, which restarts Patroni on every cluster."
     )
 

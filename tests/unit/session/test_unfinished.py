@@ -17,7 +17,6 @@ from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.restore_modules import patch_restore
 from tests.fakes.small_cluster import HOSTS
 
-from kbpg.backup.agent.messages import HoldsLeaderLock
 from kbpg.backup.cli.restore import RESTORE_NEEDS
 from kbpg.backup.operations import (
     restore,
@@ -37,6 +36,7 @@ from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError
 from kbpg.hosts.host import Output
 from kbpg.needs import READ_REACHABLE_HOSTS, Needs
+from kbpg.on_host.backup.messages import HoldsLeaderLock
 from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, RESTORE_STATE
 from kbpg.session import UserInteraction, open_session, read_context
 from kbpg.session.unfinished import list_workflows

@@ -5,7 +5,6 @@ from __future__ import annotations
 from tests.fakes.small_cluster import context
 from tests.fakes.steps import ALL_STEPS
 
-from kbpg.backup.agent.planner import Target
 from kbpg.backup.resources.initial_restore import InitialData
 from kbpg.backup.steps.restored import roles_step
 from kbpg.backup.steps.s07_backup import steps_with_initial_data
@@ -13,6 +12,7 @@ from kbpg.capabilities import CAPABILITIES
 from kbpg.cli.install import _all_steps
 from kbpg.engine.facts import SqlFact
 from kbpg.engine.options import Options
+from kbpg.on_host.backup.planner import Target
 from kbpg.services.patroni import NodeFact
 
 CONTEXT = context(

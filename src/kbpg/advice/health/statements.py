@@ -10,11 +10,11 @@ from kbpg.advice.health.model import Connection
 from kbpg.advice.services.workload import NO_HISTORY, RecordedWorkload, Statement
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError
-from kbpg.history.agent import model
-from kbpg.history.agent.scrub import MAX_LENGTH
 from kbpg.history.health.own_statements import is_internal
 from kbpg.history.health.statements import EXTENSION_SCHEMA_SQL
 from kbpg.history.services.reader import HistoryUnavailable, open_history
+from kbpg.on_host.history import model
+from kbpg.on_host.history.scrub import MAX_LENGTH
 from kbpg.time_range import RequestedRange
 
 DEFAULT_RANGE = timedelta(days=7)

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from kbpg.history.agent.scrub import ELLIPSIS, scrub
+from kbpg.on_host.history.scrub import ELLIPSIS, scrub
 
 EXCERPT_LENGTH = 240
 

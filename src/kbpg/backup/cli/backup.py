@@ -9,7 +9,6 @@ from typing import Annotated, Any
 
 import typer
 
-from kbpg.backup.agent.catalog import SeenBackup, format_time
 from kbpg.backup.cli.recovery_target import RepositoryTime, parse_repository_time
 from kbpg.backup.health.status import format_time_ago
 from kbpg.backup.operations import backups
@@ -27,6 +26,7 @@ from kbpg.engine.options import Options
 from kbpg.errors import Exit
 from kbpg.meter import format_bytes
 from kbpg.needs import READ_REACHABLE_HOSTS, Access, Needs, Situation
+from kbpg.on_host.backup.catalog import SeenBackup, format_time
 
 app = command_group("Take, list, check and expire backups.", no_args_is_help=False)
 

@@ -9,9 +9,9 @@ from typing import Annotated
 
 import typer
 
-from kbpg.backup.agent.catalog import EPOCH, format_time
-from kbpg.backup.agent.planner import Target
 from kbpg.errors import UsageError
+from kbpg.on_host.backup.catalog import EPOCH, format_time
+from kbpg.on_host.backup.planner import Target
 from kbpg.time_range import parse_time_option, parse_time_or_age
 
 _EXAMPLES = (

@@ -11,7 +11,6 @@ from typing import Annotated, Any
 
 import typer
 
-from kbpg.backup.agent.planner import Target
 from kbpg.backup.cli.backup import progress_callback
 from kbpg.backup.cli.recovery_target import RepositoryTime, parse_repository_time, parse_target
 from kbpg.backup.operations import backups, delayed_replica, restore, restore_copy, restore_undo
@@ -35,6 +34,7 @@ from kbpg.engine.options import Options
 from kbpg.errors import ConnectionLost, KbpgError, Refused, UsageError
 from kbpg.inventory.load import load
 from kbpg.needs import Access, Effect, Needs, Situation
+from kbpg.on_host.backup.planner import Target
 from kbpg.resources.ownership import repair_service_file_owners
 from kbpg.services.layout import repository_path
 from kbpg.session import read_context

@@ -10,7 +10,6 @@ from typing import Any
 
 import psycopg
 
-from kbpg.backup.agent.planner import Target
 from kbpg.backup.operations import backups, restore, restore_copy, restore_resume, restore_undo
 from kbpg.backup.services.backup_state import BackupStateFact
 from kbpg.backup.services.restore_state import Cutover, pending_restore
@@ -25,6 +24,7 @@ from kbpg.errors import HostError, KbpgError, Refused
 from kbpg.health.diagnose import diagnose_cluster
 from kbpg.hosts import sql
 from kbpg.inventory.model import Inventory
+from kbpg.on_host.backup.planner import Target
 from kbpg.phases import Progress
 from kbpg.services.layout import PGBACKREST
 from kbpg.wait import Poll

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 
-from kbpg.backup.agent.catalog import SeenBackup, format_time
-from kbpg.backup.agent.space import space_for_full_backup
 from kbpg.backup.health.promises import NEEDS_REPAIR, REPAIR
 from kbpg.backup.health.queries import backup_state, repository_space_queries
 from kbpg.backup.services import wal_stream
@@ -17,6 +15,8 @@ from kbpg.health.check import NO_SINGLE_PRIMARY, Check, Observation
 from kbpg.health.checks.containers import observe_container_drift
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
+from kbpg.on_host.backup.catalog import SeenBackup, format_time
+from kbpg.on_host.backup.space import space_for_full_backup
 from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, PGBACKREST_SERVER, WAL_STREAM
 
 BACKUP_GRACE_PERIOD = timedelta(hours=6)

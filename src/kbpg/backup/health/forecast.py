@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from kbpg.backup.agent.space import DATA_DISK, WEEK_DAYS, SpaceRecord, backup_cycle_days, daily_growth
 from kbpg.backup.services.backup_state import BackupStateFact
 from kbpg.backup.services.repository_space import RepositorySpaceFact
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost
 from kbpg.meter import format_bytes
+from kbpg.on_host.backup.space import DATA_DISK, WEEK_DAYS, SpaceRecord, backup_cycle_days, daily_growth
 from kbpg.services.layout import repository_path
 
 YEAR_DAYS = 365

@@ -7,9 +7,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
 
-from kbpg.agent.codec import from_json
-from kbpg.backup.agent.catalog import format_time
-from kbpg.backup.agent.object_lock import STATE_FILE, Protection
 from kbpg.backup.health.queries import backup_state
 from kbpg.engine.context import Context
 from kbpg.engine.model import CLUSTER
@@ -17,6 +14,9 @@ from kbpg.health.check import Check, Observation
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.backup import DAY
+from kbpg.on_host.backup.catalog import format_time
+from kbpg.on_host.backup.object_lock import STATE_FILE, Protection
+from kbpg.on_host.codec import from_json
 from kbpg.services.files import FileFact
 from kbpg.services.layout import host_paths
 

@@ -6,9 +6,9 @@ import re
 from collections.abc import Iterator
 from dataclasses import replace
 
-from kbpg.backup.agent.verdict import BACKUPS, LAST_SEGMENT, Verdict
 from kbpg.backup.services.backup_state import BackupState
 from kbpg.cluster.assessment.promises import Outcome, Promise, Verification
+from kbpg.on_host.backup.verdict import BACKUPS, LAST_SEGMENT, Verdict
 
 MAX_AGES = {BACKUPS: 3600.0, LAST_SEGMENT: 600.0}
 """Seconds for which a verdict counts."""

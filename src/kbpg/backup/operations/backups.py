@@ -7,17 +7,6 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
-from kbpg.backup.agent.catalog import SeenBackup
-from kbpg.backup.agent.messages import (
-    NO_BACKUP_YET,
-    CheckArchiving,
-    Expire,
-    ListBackups,
-    ListPastBackups,
-    RecordPredecessor,
-    RepairArchive,
-    TakeBackup,
-)
 from kbpg.backup.operations.repository_repair import repair_repositories
 from kbpg.backup.operations.restore_copy import await_archived, current_primary
 from kbpg.backup.services import agent
@@ -32,6 +21,17 @@ from kbpg.cluster.replicas import find_primary
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Writer
+from kbpg.on_host.backup.catalog import SeenBackup
+from kbpg.on_host.backup.messages import (
+    NO_BACKUP_YET,
+    CheckArchiving,
+    Expire,
+    ListBackups,
+    ListPastBackups,
+    RecordPredecessor,
+    RepairArchive,
+    TakeBackup,
+)
 from kbpg.services.layout import repository_server_name
 
 

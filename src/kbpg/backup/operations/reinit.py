@@ -1,14 +1,7 @@
-"""`kbpg reinit --from-backup`. `backup/agent/replica_restore.py` is the part that runs on the replica."""
+"""`kbpg reinit --from-backup`. `on_host/backup/replica_restore.py` is the part that runs on the replica."""
 
 from __future__ import annotations
 
-from kbpg.backup.agent.messages import (
-    DONE,
-    REQUESTED,
-    ReplicaRestore,
-    RequestReplicaRestore,
-    WaitForReplicaRestore,
-)
 from kbpg.backup.operations.backups import require_backups
 from kbpg.backup.services.agent import call_agent
 from kbpg.cluster.clone_size import require_disk_space
@@ -16,6 +9,13 @@ from kbpg.cluster.replicas import ReplicaInspector
 from kbpg.engine.model import Runtime
 from kbpg.errors import NotConverged
 from kbpg.meter import Meter
+from kbpg.on_host.backup.messages import (
+    DONE,
+    REQUESTED,
+    ReplicaRestore,
+    RequestReplicaRestore,
+    WaitForReplicaRestore,
+)
 from kbpg.operations.reinit import (
     await_streaming,
     reinitialize,

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from kbpg.backup.agent.messages import FindLostInfoFiles, LostInfoFile
 from kbpg.backup.services.agent import call_agent
 from kbpg.backup.services.pgbackrest import CONTAINER_REPOSITORY_DIR
 from kbpg.backup.services.restore_state import connected_db_hosts
@@ -18,6 +17,7 @@ from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Writer
 from kbpg.inventory.backup import Repository
+from kbpg.on_host.backup.messages import FindLostInfoFiles, LostInfoFile
 from kbpg.resources.files import CHOWN_TIMEOUT
 from kbpg.services.layout import (
     CONTAINER_UID,

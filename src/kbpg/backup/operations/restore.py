@@ -12,7 +12,6 @@ from __future__ import annotations
 import shlex
 from dataclasses import dataclass, field, replace
 
-from kbpg.backup.agent.messages import PrepareCutover, SwapInCopy
 from kbpg.backup.operations.restore_copy import (
     COPY_START_TIMEOUT,
     ELECTION_TIMEOUT,
@@ -58,6 +57,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
+from kbpg.on_host.backup.messages import PrepareCutover, SwapInCopy
 from kbpg.operations import patroni_pause
 from kbpg.services.layout import PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import NodeFact

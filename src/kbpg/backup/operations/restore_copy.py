@@ -12,28 +12,6 @@ from datetime import UTC
 from functools import partial
 from typing import Any
 
-from kbpg.backup.agent.messages import (
-    DONE,
-    LONG_TIMEOUT,
-    RUNNING,
-    ExistingCopy,
-    FindCopy,
-    FindEndOfWal,
-    FlushWal,
-    LatestCommit,
-    Loaded,
-    LoadSelection,
-    PlannedRestore,
-    PlanPastRestore,
-    PlanRestore,
-    Recovered,
-    RemoveCopy,
-    RestoreCopy,
-    RestoreGoal,
-    Selection,
-    StartCopy,
-)
-from kbpg.backup.agent.planner import MISSING_WAL, Target
 from kbpg.backup.operations.delayed_replica import pause_replay
 from kbpg.backup.operations.restore_placement import (
     CopyPlacement,
@@ -61,6 +39,28 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.meter import Meter, StallTimer
+from kbpg.on_host.backup.messages import (
+    DONE,
+    LONG_TIMEOUT,
+    RUNNING,
+    ExistingCopy,
+    FindCopy,
+    FindEndOfWal,
+    FlushWal,
+    LatestCommit,
+    Loaded,
+    LoadSelection,
+    PlannedRestore,
+    PlanPastRestore,
+    PlanRestore,
+    Recovered,
+    RemoveCopy,
+    RestoreCopy,
+    RestoreGoal,
+    Selection,
+    StartCopy,
+)
+from kbpg.on_host.backup.planner import MISSING_WAL, Target
 from kbpg.operations.reinit import start_container
 from kbpg.services.agent_client import AgentFailed
 from kbpg.services.files import directory_timestamp

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 
-from kbpg.backup.agent.messages import DiscardData, KeepForUndo, RecordCutover, ResumeArchiving
 from kbpg.backup.operations.restore_placement import (
     add_placeholder_if_disk_full,
 )
@@ -31,6 +30,7 @@ from kbpg.backup.services.restore_state import (
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, KbpgError
 from kbpg.local import parallel_map
+from kbpg.on_host.backup.messages import DiscardData, KeepForUndo, RecordCutover, ResumeArchiving
 from kbpg.operations import patroni_pause
 from kbpg.services.layout import PATRONI, host_paths
 

@@ -12,19 +12,19 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from kbpg.backup.agent.messages import (
-    AddPlaceholder,
-    BackupRequest,
-    HoldsLeaderLock,
-    RemoveCopy,
-    RemovePlaceholder,
-)
 from kbpg.backup.services.agent import BackupAgentClient, call_agent
 from kbpg.backup.services.restore_state import connected_db_hosts
 from kbpg.cluster.replicas import ReplicaInspector, RoomFact, disk_space_for_clone, list_switchover_candidates
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, Refused
+from kbpg.on_host.backup.messages import (
+    AddPlaceholder,
+    BackupRequest,
+    HoldsLeaderLock,
+    RemoveCopy,
+    RemovePlaceholder,
+)
 from kbpg.operations.reinit import require_data_replaceable, require_safe_to_stop_patroni
 from kbpg.services.data_directory import DataFact
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths

@@ -10,7 +10,7 @@ from kbpg.backup.operations.restore_placement import hosts_with_placeholder
 from kbpg.cluster.replicas import find_primary
 from kbpg.engine.model import Runtime
 from kbpg.errors import KbpgError, NotConverged, Refused
-from kbpg.log_parsing.formats import lines_without_client_text
+from kbpg.on_host.log_parsing.formats import lines_without_client_text
 from kbpg.operations.reinit import await_streaming, reinitialize
 from kbpg.operations.restart import restart_nodes
 from kbpg.resources.patroni import PrimarySettings, compare_standby_limits

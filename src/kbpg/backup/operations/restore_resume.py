@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from kbpg.backup.agent.messages import DiscardData, HoldsLeaderLock, RevertSwap
 from kbpg.backup.operations.restore_copy import (
     COPY_START_TIMEOUT,
     ELECTION_TIMEOUT,
@@ -42,6 +41,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
+from kbpg.on_host.backup.messages import DiscardData, HoldsLeaderLock, RevertSwap
 from kbpg.resources.ownership import repair_service_file_owners
 from kbpg.services.layout import PATRONI, PGBACKREST
 from kbpg.services.patroni import NodeFact

@@ -6,7 +6,6 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from kbpg.backup.agent.messages import HoldsLeaderLock, ReinstateOldData, RevertSwap
 from kbpg.backup.operations.restore_copy import (
     discard_copy,
 )
@@ -30,6 +29,7 @@ from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, KbpgError
 from kbpg.hosts.host import BackgroundProcess
 from kbpg.local import detached_script, load_host_script
+from kbpg.on_host.backup.messages import HoldsLeaderLock, ReinstateOldData, RevertSwap
 from kbpg.operations import patroni_pause
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact

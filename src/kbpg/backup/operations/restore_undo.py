@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 
-from kbpg.backup.agent.messages import DiscardData
 from kbpg.backup.operations.delayed_replica import resume_replay
 from kbpg.backup.operations.restore_copy import (
     current_primary,
@@ -24,6 +23,7 @@ from kbpg.backup.services.restore_state import (
 from kbpg.cluster.replicas import find_primary
 from kbpg.engine.model import Runtime
 from kbpg.errors import Refused
+from kbpg.on_host.backup.messages import DiscardData
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import host_paths
 

@@ -9,8 +9,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 
-from kbpg.backup.agent.catalog import format_time
-from kbpg.backup.agent.messages import (
+from kbpg.backup.services import agent
+from kbpg.backup.services.job_progress import JobProgress
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Facts
+from kbpg.engine.model import ABSENT, Change, Requirement, Runtime, Want
+from kbpg.errors import Refused
+from kbpg.on_host.backup.catalog import format_time
+from kbpg.on_host.backup.messages import (
     ExistingCopy,
     FindCopy,
     IsArchiving,
@@ -20,13 +26,7 @@ from kbpg.backup.agent.messages import (
     RestoreCopy,
     RestoreGoal,
 )
-from kbpg.backup.agent.planner import Target
-from kbpg.backup.services import agent
-from kbpg.backup.services.job_progress import JobProgress
-from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts
-from kbpg.engine.model import ABSENT, Change, Requirement, Runtime, Want
-from kbpg.errors import Refused
+from kbpg.on_host.backup.planner import Target
 from kbpg.resources.container import ContainerSpec
 from kbpg.resources.identity import ClusterRecord
 from kbpg.services.agent_client import AgentFailed

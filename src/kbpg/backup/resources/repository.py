@@ -7,12 +7,12 @@ import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from kbpg.backup.agent.catalog import OTHER_KEY
 from kbpg.credentials.model import BACKUP_KEY
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, ShellFact
 from kbpg.engine.model import Requirement
 from kbpg.hosts.host import Output
+from kbpg.on_host.backup.catalog import OTHER_KEY
 from kbpg.secret import Secret
 from kbpg.services.files import NOT_FOUND_STATUS
 

@@ -6,13 +6,13 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from kbpg.backup.agent.host import SMALLEST_RESERVE
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
 from kbpg.engine.model import Requirement
 from kbpg.hosts.host import Output
 from kbpg.inventory.backup import TESTED_PGBACKREST
 from kbpg.inventory.model import Inventory
+from kbpg.on_host.backup.host import SMALLEST_RESERVE
 from kbpg.services.docker import ContainerProbe
 from kbpg.services.layout import PATRONI, PGBACKREST, host_paths
 from kbpg.services.machine import DiskFact, DiskSizeFact

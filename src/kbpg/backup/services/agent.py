@@ -1,4 +1,4 @@
-"""Run commands and jobs of the backup agent (`kbpg.backup.agent`) on a db host."""
+"""Run commands and jobs of the backup agent (`kbpg.on_host.backup`) on a db host."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from kbpg.agent.codec import FormatError
-from kbpg.agent.protocol import UNKNOWN_COMMAND, Failure, Reply, Request
-from kbpg.backup.agent.catalog import format_time
-from kbpg.backup.agent.messages import (
+from kbpg.backup.services.pgbackrest import AGENT_LAUNCHER, CONTAINER_CONFIG_DIR
+from kbpg.credentials import scram
+from kbpg.errors import HostError
+from kbpg.on_host.backup.catalog import format_time
+from kbpg.on_host.backup.messages import (
     DONE,
     RUNNING,
     BackupRequest,
@@ -22,10 +23,9 @@ from kbpg.backup.agent.messages import (
     StartJob,
     WaitForJob,
 )
-from kbpg.backup.agent.planner import Target
-from kbpg.backup.services.pgbackrest import AGENT_LAUNCHER, CONTAINER_CONFIG_DIR
-from kbpg.credentials import scram
-from kbpg.errors import HostError
+from kbpg.on_host.backup.planner import Target
+from kbpg.on_host.codec import FormatError
+from kbpg.on_host.protocol import UNKNOWN_COMMAND, Failure, Reply, Request
 from kbpg.services.agent_client import AgentClient, AgentFailed
 from kbpg.services.layout import PGBACKREST, POOLER_USER, REPLICATION_USER, REWIND_USER
 

@@ -11,13 +11,13 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-from kbpg.agent.codec import from_json
-from kbpg.backup.agent.catalog import SeenBackup
-from kbpg.backup.agent.space import DAY, SpaceRecord
-from kbpg.backup.agent.verdict import Verdict
 from kbpg.backup.services.pgbackrest import AGENT_SETTINGS_FILE, Stanza, parse_stanzas
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.hosts.host import Output
+from kbpg.on_host.backup.catalog import SeenBackup
+from kbpg.on_host.backup.space import DAY, SpaceRecord
+from kbpg.on_host.backup.verdict import Verdict
+from kbpg.on_host.codec import from_json
 from kbpg.services.files import NOT_FOUND_STATUS
 from kbpg.services.layout import Layout
 

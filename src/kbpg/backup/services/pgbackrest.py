@@ -11,16 +11,16 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from kbpg.backup import agent
-from kbpg.backup.agent.catalog import SeenBackup
-from kbpg.backup.agent.host import MAX_REPOSITORIES, SMALLEST_RESERVE, AgentSettings, ReplicaBackups
-from kbpg.backup.agent.verdict import Verdict
 from kbpg.credentials import storage
 from kbpg.credentials.model import BACKUP_KEY
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.errors import CredentialsError
 from kbpg.hosts.host import Output
 from kbpg.inventory.backup import DAY
+from kbpg.on_host import backup as agent
+from kbpg.on_host.backup.catalog import SeenBackup
+from kbpg.on_host.backup.host import MAX_REPOSITORIES, SMALLEST_RESERVE, AgentSettings, ReplicaBackups
+from kbpg.on_host.backup.verdict import Verdict
 from kbpg.secret import Secret
 from kbpg.services.agent_zip import build_agent_zip
 from kbpg.services.files import NOT_FOUND_STATUS, combined_digest
@@ -130,7 +130,9 @@ def read_script(name: str) -> bytes:
 @functools.cache
 def _agent_zip() -> bytes:
     """Return the agent as one file, so that it is replaced atomically. The same source gives the same bytes."""
-    return build_agent_zip(agent)
+    # The launcher is a separate file, and may be from another release. Each release's imports this module.
+    entry_point = "kbpg/backup/agent/commands.py"
+    return build_agent_zip(agent, main=f"from {agent.__name__}.commands import main\n", main_file=entry_point)
 
 
 def repository_config_digest(context: Context, host: Host) -> str:

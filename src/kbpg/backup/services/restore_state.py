@@ -9,9 +9,9 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
-from kbpg.agent.codec import from_json
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.errors import Refused
+from kbpg.on_host.codec import from_json
 from kbpg.phases import Begins, Phase, RecordedProgress
 from kbpg.services.state_file import RESTORE_STATE, is_plain_name
 

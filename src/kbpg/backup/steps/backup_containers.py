@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from kbpg.backup.agent.host import LIVE_MOUNTS, MAX_REPOSITORIES, STATE
 from kbpg.backup.resources.repository import NoBackupsElsewhere, ReadableBackups
 from kbpg.backup.services import pgbackrest
 from kbpg.backup.services.backup_state import BackupStateFact
@@ -25,6 +24,7 @@ from kbpg.engine.model import (
 )
 from kbpg.hosts.trust import TLS_DIRECTORY
 from kbpg.inventory.hosts import Host
+from kbpg.on_host.backup.host import LIVE_MOUNTS, MAX_REPOSITORIES, STATE
 from kbpg.resources.container import (
     BackgroundContainer,
     ContainerConfiguration,

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from kbpg.backup.agent.catalog import OTHER_KEY
 from kbpg.backup.services.backup_state import BackupStateFact
 from kbpg.backup.services.pgbackrest import CONFIG_FILE, SecretsFact
 from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
 from kbpg.engine.model import CONTROLLER, Requirement, Stage, on_each
+from kbpg.on_host.backup.catalog import OTHER_KEY
 from kbpg.services.files import FileFact
 from kbpg.services.layout import host_paths
 from kbpg.steps.s00_credentials import CredentialsFact

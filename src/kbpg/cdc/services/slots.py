@@ -17,7 +17,7 @@ from kbpg.inventory.model import Inventory
 UPGRADE_SLOT_PREFIX = "kbpg_upgrade"
 """Reserved for the slots of `kbpg upgrade`, which builds on this package."""
 TIMELINE_KEY = "kbpg_timeline"
-"""The timeline on which kbpg created the slot; also in node/adapter/slots.py."""
+"""The timeline on which kbpg created the slot; also in on_host/node/adapter/slots.py."""
 NOT_CREATED_YET = 0
 LOST_WITH_CLUSTER = -1
 """After disaster recovery, and at a standby site. No history has this timeline, so the slot is lost until a reset."""

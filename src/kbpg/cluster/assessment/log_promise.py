@@ -17,7 +17,7 @@ from kbpg.services.docker import ContainerProbe
 from kbpg.services.layout import PATRONI
 
 STAMP = "/run/postgresql/log-marker"
-"""Written by node/log_marker.py."""
+"""Written by on_host/node/log_marker.py."""
 MAX_AGE = 300
 TAIL_BYTES = 1 << 16
 _PRINT_TIMES = r"""awk -F'"' 'NF > 3 && $(NF - 3) == "time" {

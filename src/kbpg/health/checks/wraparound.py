@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from kbpg.agent.as_owner import as_owner
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import NO_SINGLE_PRIMARY, Check, Observation
 from kbpg.health.checks.replication import drop_slot_sql
@@ -20,6 +19,7 @@ from kbpg.health.finding import Severity
 from kbpg.health.incident_queries import OldTable, UsedSequence
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.cdc import member_slot_name
+from kbpg.on_host.as_owner import as_owner
 from kbpg.services.psql_command import kbpg_psql_command
 from kbpg.services.templates import sql_literal
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
-from kbpg.history.agent.model import Statement, TimeRange, Usage
 from kbpg.history.cli.excerpt import Excerpt
 from kbpg.history.health.comparison import Change
 from kbpg.history.health.events import Event
 from kbpg.history.health.statements import StatementCost
 from kbpg.history.health.timeline import LoadInterval, UsageInterval
 from kbpg.history.health.waits import LockQueue, StatementWaits
+from kbpg.on_host.history.model import Statement, TimeRange, Usage
 
 Document = dict[str, object]
 

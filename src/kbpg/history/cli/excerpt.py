@@ -11,11 +11,11 @@ from functools import cached_property
 from kbpg.cli.options import split_host_names
 from kbpg.engine.model import Runtime
 from kbpg.errors import Refused, UsageError
-from kbpg.history.agent.model import MINUTE, TimeRange
 from kbpg.history.health.comparison import Workload
 from kbpg.history.health.events import Event, read_events
 from kbpg.history.health.own_statements import is_internal
 from kbpg.history.services.reader import Coverage, History, open_history
+from kbpg.on_host.history.model import MINUTE, TimeRange
 from kbpg.time_range import parse_time_option, parse_time_range
 
 RECORDING_DELAY = MINUTE + 10

@@ -19,9 +19,6 @@ from kbpg.credentials.model import NODE_SECRETS
 from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError, UsageError
-from kbpg.history.agent.messages import StatementFilter
-from kbpg.history.agent.model import Statement, StatementTotal, TimeRange, Usage
-from kbpg.history.agent.variants import group_variants
 from kbpg.history.cli import documents
 from kbpg.history.cli.excerpt import Excerpt, open_excerpt, parse_baseline, parse_nodes, parse_range
 from kbpg.history.cli.screen import Screen
@@ -42,6 +39,9 @@ from kbpg.history.health.timeline import load_over_time, step_for, usage_over_ti
 from kbpg.history.health.waits import sum_by_blocker, sum_by_event, sum_by_statement
 from kbpg.history.services.reader import HistoryUnavailable
 from kbpg.needs import READ_REACHABLE_HOSTS, Access, Needs, Situation
+from kbpg.on_host.history.messages import StatementFilter
+from kbpg.on_host.history.model import Statement, StatementTotal, TimeRange, Usage
+from kbpg.on_host.history.variants import group_variants
 from kbpg.time_range import TIME_HELP
 
 app = command_group()

@@ -10,7 +10,6 @@ from datetime import UTC, datetime
 from kbpg.cli.console import WIDTH, Line, Style, truncate
 from kbpg.cli.output import format_table
 from kbpg.engine.options import Options
-from kbpg.history.agent.model import Statement, TimeRange, Usage
 from kbpg.history.cli.excerpt import Excerpt, format_minute, format_range
 from kbpg.history.health.comparison import Change, ChangeKind
 from kbpg.history.health.events import Event
@@ -19,6 +18,7 @@ from kbpg.history.health.timeline import LoadInterval, UsageInterval
 from kbpg.history.health.waits import LockQueue, StatementWaits, describe_blocker
 from kbpg.local import format_kbpg_command
 from kbpg.meter import format_bytes, format_duration, format_estimate
+from kbpg.on_host.history.model import Statement, TimeRange, Usage
 from kbpg.text import escape_unprintable
 
 MAX_GAPS = 3

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.soak.state import Soak
 from kbpg.errors import KbpgError
-from kbpg.history.agent.model import DAY, MINUTE, TimeRange
 from kbpg.history.services.reader import History, open_history
+from kbpg.on_host.history.model import DAY, MINUTE, TimeRange
 from kbpg.wait import Poll
 
 RECORD_TIMEOUT = 180.0

@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import groupby
 
-from kbpg.history.agent.model import StatementTotal, TimeRange, Usage
-from kbpg.history.agent.variants import group_variants
 from kbpg.history.health.statements import StatementCost, sum_by_group
 from kbpg.history.health.timeline import UsageInterval
+from kbpg.on_host.history.model import StatementTotal, TimeRange, Usage
+from kbpg.on_host.history.variants import group_variants
 
 SLOWER_FACTOR = 1.5
 MORE_CALLS_FACTOR = 2.0

@@ -12,9 +12,9 @@ from kbpg.backup.services.backup_state import BackupStateFact
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.health.batch import query_hosts
-from kbpg.history.agent.model import TimeRange
 from kbpg.history.services.reader import History
 from kbpg.hosts.host import Reader
+from kbpg.on_host.history.model import TimeRange
 from kbpg.records.applied import APPLIED_STATE, read_copies
 from kbpg.records.snapshot import changed_keys
 

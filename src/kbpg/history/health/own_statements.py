@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
-from kbpg.history.agent.model import Statement
 from kbpg.hosts.sql import PROBE_MARK
 from kbpg.inventory.types import DRILL_DATABASE, METRICS_ROLE
+from kbpg.on_host.history.model import Statement
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
 
 _SERVICE_ROLES = (POOLER_USER, METRICS_ROLE, REPLICATION_USER, REWIND_USER)

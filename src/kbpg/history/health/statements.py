@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, Refused
 from kbpg.health.activity import query_node
-from kbpg.history.agent.model import Statement, StatementTotal, Usage
-from kbpg.history.agent.scrub import ELLIPSIS, MAX_LENGTH, scrub
-from kbpg.history.agent.variants import Group, group_variants
 from kbpg.hosts import sql
+from kbpg.on_host.history.model import Statement, StatementTotal, Usage
+from kbpg.on_host.history.scrub import ELLIPSIS, MAX_LENGTH, scrub
+from kbpg.on_host.history.variants import Group, group_variants
 
 SortOrder = Callable[[Usage], float]
 SORT_ORDERS: dict[str, SortOrder] = {

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
-from kbpg.history.agent.model import DAY, HOUR, MINUTE, LoadPoint, StatementPoint, TimeRange, Usage
+from kbpg.on_host.history.model import DAY, HOUR, MINUTE, LoadPoint, StatementPoint, TimeRange, Usage
 
 Point = TypeVar("Point", StatementPoint, LoadPoint)
 

@@ -6,8 +6,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from kbpg.history.agent.model import CPU, Blocker, Blocking, Statement, TimeRange, WaitTotal
-from kbpg.history.agent.variants import group_variants
+from kbpg.on_host.history.model import CPU, Blocker, Blocking, Statement, TimeRange, WaitTotal
+from kbpg.on_host.history.variants import group_variants
 
 
 @dataclass(frozen=True)

@@ -11,12 +11,12 @@ from dataclasses import asdict, dataclass, replace
 from itertools import zip_longest
 
 from kbpg.engine.context import Context
-from kbpg.history.agent.model import DAY, HOUR, MINUTE, Blocker, Breakdown, Statement, TimeRange
 from kbpg.history.health.events import read_events
 from kbpg.history.health.statements import role_and_database
 from kbpg.history.health.waits import describe_blocker, event_name
 from kbpg.history.services.reader import open_history
 from kbpg.hosts.host import Writer
+from kbpg.on_host.history.model import DAY, HOUR, MINUTE, Blocker, Breakdown, Statement, TimeRange
 from kbpg.report.page_sections import PageHooks
 from kbpg.secret import mask_sql_passwords
 from kbpg.text import escape_unprintable

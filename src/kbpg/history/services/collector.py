@@ -1,4 +1,4 @@
-"""Configure and call the collector (`kbpg.history.agent`) on a db host."""
+"""Configure and call the collector (`kbpg.on_host.history`) on a db host."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from dataclasses import dataclass
 from functools import cache
 from typing import TYPE_CHECKING
 
-from kbpg.agent.codec import from_json
-from kbpg.agent.protocol import UNKNOWN_COMMAND, Reply, Request
 from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.facts import NotKnown
 from kbpg.errors import HostError
-from kbpg.history import agent
-from kbpg.history.agent.settings import AGENT_FILE, CONFIG_DIR, STATUS_PATH, RecorderStatus, Settings
 from kbpg.hosts.trust import TLS_DIRECTORY
 from kbpg.inventory.types import METRICS_ROLE
+from kbpg.on_host import history as agent
+from kbpg.on_host.codec import from_json
+from kbpg.on_host.history.settings import AGENT_FILE, CONFIG_DIR, STATUS_PATH, RecorderStatus, Settings
+from kbpg.on_host.protocol import UNKNOWN_COMMAND, Reply, Request
 from kbpg.services.agent_client import AgentClient
 from kbpg.services.agent_zip import build_agent_zip
 from kbpg.services.docker import ContainerProbe
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from kbpg.inventory.query_history import QueryHistory
 
 PROGRAM = ("python3", f"{CONFIG_DIR}/{AGENT_FILE}")
-_MAIN = "from kbpg.history.agent.commands import main\nraise SystemExit(main())\n"
+_MAIN = "from kbpg.on_host.history.commands import main\nraise SystemExit(main())\n"
 
 
 @cache

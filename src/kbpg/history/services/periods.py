@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from kbpg.history.agent.model import PERIOD_LENGTHS, Period, TimeRange
+from kbpg.on_host.history.model import PERIOD_LENGTHS, Period, TimeRange
 
 
 @dataclass(frozen=True)

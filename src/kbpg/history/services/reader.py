@@ -8,11 +8,13 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, TypeVar
 
-from kbpg.agent.protocol import Request
 from kbpg.errors import HostError, Refused
-from kbpg.history.agent import messages
-from kbpg.history.agent.messages import Contents, Selection, StatementFilter
-from kbpg.history.agent.model import (
+from kbpg.history.services.collector import CollectorClient
+from kbpg.history.services.periods import StoredPeriod, build_trees, find_gaps
+from kbpg.local import parallel_map
+from kbpg.on_host.history import messages
+from kbpg.on_host.history.messages import Contents, Selection, StatementFilter
+from kbpg.on_host.history.model import (
     DAY,
     MINUTE,
     PERIOD_LENGTHS,
@@ -26,9 +28,7 @@ from kbpg.history.agent.model import (
     Usage,
     WaitTotal,
 )
-from kbpg.history.services.collector import CollectorClient
-from kbpg.history.services.periods import StoredPeriod, build_trees, find_gaps
-from kbpg.local import parallel_map
+from kbpg.on_host.protocol import Request
 from kbpg.services.agent_client import AgentClient
 
 if TYPE_CHECKING:

@@ -6,12 +6,17 @@ import json
 from collections.abc import Sequence
 from functools import partial
 
-from kbpg.agent.codec import to_json
 from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CONTROLLER, Change, Placed, Resource, Stage, State, on_each
-from kbpg.history.agent.settings import (
+from kbpg.history.services.collector import PROGRAM, CollectorStatusFact, collector_settings, collector_zip
+from kbpg.hosts.trust import TLS_DIRECTORY
+from kbpg.inventory.hosts import DbHost
+from kbpg.inventory.query_history import QueryHistory
+from kbpg.inventory.types import METRICS_ROLE
+from kbpg.on_host.codec import to_json
+from kbpg.on_host.history.settings import (
     AGENT_FILE,
     CONFIG_DIR,
     DATA_DIR,
@@ -19,11 +24,6 @@ from kbpg.history.agent.settings import (
     RUN_DIR,
     SETTINGS_FILE,
 )
-from kbpg.history.services.collector import PROGRAM, CollectorStatusFact, collector_settings, collector_zip
-from kbpg.hosts.trust import TLS_DIRECTORY
-from kbpg.inventory.hosts import DbHost
-from kbpg.inventory.query_history import QueryHistory
-from kbpg.inventory.types import METRICS_ROLE
 from kbpg.resources.container import (
     BackgroundContainer,
     ContainerConfiguration,

@@ -5,14 +5,15 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, dataclass
 
-from kbpg import durable, log_parsing, secret
+from kbpg import durable, secret
 from kbpg.credentials.external_services import ExternalCertificates, load_external_certificates
 from kbpg.engine.facts import NotKnown
 from kbpg.hosts.host import Output
 from kbpg.inventory.log_shipping import LogShipping
 from kbpg.inventory.model import Inventory
-from kbpg.log_shipping import agent
-from kbpg.log_shipping.agent.settings import STATUS_FILE, Settings, Status
+from kbpg.on_host import log_parsing
+from kbpg.on_host import log_shipping as agent
+from kbpg.on_host.log_shipping.settings import STATUS_FILE, Settings, Status
 from kbpg.services.agent_zip import build_agent_zip
 from kbpg.services.docker import ContainerProbe
 from kbpg.services.layout import LOG_SHIPPER

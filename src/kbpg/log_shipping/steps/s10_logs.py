@@ -23,7 +23,6 @@ from kbpg.engine.model import (
 )
 from kbpg.errors import CredentialsError
 from kbpg.inventory.log_shipping import LogShipping
-from kbpg.log_shipping.agent import settings
 from kbpg.log_shipping.services.shipper import (
     PROGRAM_FILE,
     DeliveryFact,
@@ -31,6 +30,7 @@ from kbpg.log_shipping.services.shipper import (
     render_settings,
     shipper_zip,
 )
+from kbpg.on_host.log_shipping import settings
 from kbpg.resources.container import (
     BackgroundContainer,
     ContainerConfiguration,

@@ -9,7 +9,7 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.output import format_count
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused
-from kbpg.migration.agent.messages import Obstacle
+from kbpg.on_host.migration.messages import Obstacle
 
 MAX_LISTED = 12
 

@@ -17,7 +17,6 @@ from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
-from kbpg.migration.agent.messages import Obstacle
 from kbpg.migration.cli.checksums import SkipChecksums, skipped_checksums_warning
 from kbpg.migration.cli.obstacles import report_check, require_no_obstacles
 from kbpg.migration.cli.sites import UpgradeSites, open_upgrade_sites
@@ -29,6 +28,7 @@ from kbpg.migration.operations.sides import Sides
 from kbpg.migration.services.protection import current_gaps
 from kbpg.migration.services.state import CUTTING_OVER, RUNNING, Upgrade, united_context
 from kbpg.needs import ANY_SITE, READ_REACHABLE_HOSTS, Access, Effect, Needs, Situation
+from kbpg.on_host.migration.messages import Obstacle
 from kbpg.sites.operations.cluster import SiteCluster
 
 app = command_with_subcommands()

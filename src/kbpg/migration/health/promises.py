@@ -12,7 +12,7 @@ from kbpg.cluster.assessment.verifications import describe_failure
 from kbpg.cluster.disruption import find_failures
 from kbpg.cluster.replicas import find_primary
 from kbpg.engine.model import Runtime
-from kbpg.migration.agent.messages import Obstacle
+from kbpg.on_host.migration.messages import Obstacle
 
 
 def _verify_backups(runtime: Runtime) -> list[Verification]:

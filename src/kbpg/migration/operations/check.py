@@ -14,12 +14,12 @@ from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Writer
 from kbpg.inventory.model import Inventory
 from kbpg.local import format_kbpg_command
-from kbpg.migration.agent import messages
-from kbpg.migration.agent.messages import Obstacle
-from kbpg.migration.agent.rules import IN_PLACE, LIVE
 from kbpg.migration.services.agent import call_agent, local_server
 from kbpg.migration.services.protection import describe_assumption, describe_gaps
 from kbpg.migration.services.state import Upgrade, find_import, read_state_files
+from kbpg.on_host.migration import messages
+from kbpg.on_host.migration.messages import Obstacle
+from kbpg.on_host.migration.rules import IN_PLACE, LIVE
 from kbpg.resources.collations import require_same_collations
 from kbpg.resources.container import ONE_OFF_OPTIONS
 from kbpg.resources.extensions import list_extension_files, preloaded_libraries

@@ -19,7 +19,6 @@ from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError, Refused
 from kbpg.hosts.host import Output
-from kbpg.migration.agent.messages import CutOver, IsOpen, OpenCluster, VerifyUpgrade
 from kbpg.migration.operations import nodes
 from kbpg.migration.operations.routes import (
     WRITE_TIMEOUT,
@@ -38,6 +37,7 @@ from kbpg.migration.services.state import (
     find_upgrade,
     read_state_files,
 )
+from kbpg.on_host.migration.messages import CutOver, IsOpen, OpenCluster, VerifyUpgrade
 from kbpg.operations import patroni_pause
 from kbpg.resources.wal_position import most_advanced_host, read_wal_positions
 from kbpg.services.layout import PATRONI

@@ -8,15 +8,10 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
-from kbpg.agent.protocol import Reply
 from kbpg.cluster.replicas import disk_space_for_clone, find_primary
 from kbpg.engine.model import Runtime
 from kbpg.errors import KbpgError, Refused
 from kbpg.meter import Meter, format_estimate
-from kbpg.migration.agent import IMPORT, messages
-from kbpg.migration.agent.messages import Obstacle
-from kbpg.migration.agent.rules import IMPORT as FOLLOWING_MODE
-from kbpg.migration.agent.rules import OFFLINE
 from kbpg.migration.operations.check import disk_obstacles, read_disk_space
 from kbpg.migration.operations.sides import apply_stages, await_primary
 from kbpg.migration.services import agent
@@ -29,6 +24,11 @@ from kbpg.migration.services.state import (
     ImportPhase,
     MigrationProgress,
 )
+from kbpg.on_host.migration import IMPORT, messages
+from kbpg.on_host.migration.messages import Obstacle
+from kbpg.on_host.migration.rules import IMPORT as FOLLOWING_MODE
+from kbpg.on_host.migration.rules import OFFLINE
+from kbpg.on_host.protocol import Reply
 from kbpg.resources.extensions import list_extension_files
 from kbpg.services.agent_client import AgentFailed
 from kbpg.services.state_file import IMPORT_STATE

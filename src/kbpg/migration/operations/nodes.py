@@ -13,10 +13,10 @@ from kbpg.engine.model import CONTROLLER, Placed, Runtime, Stage, Step
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Writer
 from kbpg.local import load_host_script
-from kbpg.migration.agent.messages import ConversionSettings, Convert, Initialize
 from kbpg.migration.operations.sides import Sides, apply_stages, apply_step, await_primary
 from kbpg.migration.services import agent
 from kbpg.migration.services.state import UpgradePhase
+from kbpg.on_host.migration.messages import ConversionSettings, Convert, Initialize
 from kbpg.resources.container import ONE_OFF_OPTIONS, tmpfs_mount
 from kbpg.resources.first_primary import allow_first_primary
 from kbpg.resources.identity import claim_record

@@ -14,7 +14,6 @@ from kbpg.cluster.replicas import find_primary
 from kbpg.engine.model import Runtime
 from kbpg.errors import KbpgError, Refused
 from kbpg.local import format_kbpg_command
-from kbpg.migration.agent.messages import IsOpen, OpenCluster
 from kbpg.migration.operations import cutover, routes
 from kbpg.migration.operations.sides import Sides, await_primary
 from kbpg.migration.services import agent
@@ -29,6 +28,7 @@ from kbpg.migration.services.state import (
     find_upgrade,
     read_state_files,
 )
+from kbpg.on_host.migration.messages import IsOpen, OpenCluster
 from kbpg.operations.hooks import Recovery
 from kbpg.resources.first_primary import allow_first_primary, choose_first_primary
 from kbpg.services.state_file import UPGRADE_STATE

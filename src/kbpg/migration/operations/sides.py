@@ -6,7 +6,6 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from kbpg.agent.protocol import Reply
 from kbpg.cluster.replicas import find_primary
 from kbpg.engine.context import Context
 from kbpg.engine.gather import make_cluster_runtime
@@ -14,7 +13,6 @@ from kbpg.engine.model import Runtime, Stage, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.inventory.model import Inventory
-from kbpg.migration.agent.messages import MigrationRequest, Parameters, Subscribe, UpgradeLink
 from kbpg.migration.operations.standby_state import Standby
 from kbpg.migration.services import agent
 from kbpg.migration.services.state import (
@@ -25,6 +23,8 @@ from kbpg.migration.services.state import (
     side_context,
     united_context,
 )
+from kbpg.on_host.migration.messages import MigrationRequest, Parameters, Subscribe, UpgradeLink
+from kbpg.on_host.protocol import Reply
 from kbpg.services.state_file import UPGRADE_STATE
 from kbpg.steps import all_steps
 

@@ -14,7 +14,6 @@ from kbpg.cluster.combined_sites import await_replay
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.inventory.topology import SiteRole
-from kbpg.migration.agent.messages import CleanUp
 from kbpg.migration.operations import nodes, routes, settings
 from kbpg.migration.operations.sides import Sides, apply_stages
 from kbpg.migration.operations.standby_state import Standby
@@ -27,6 +26,7 @@ from kbpg.migration.services.state import (
     standby_context,
     united_context,
 )
+from kbpg.on_host.migration.messages import CleanUp
 from kbpg.sites.operations.cluster import SiteCluster
 
 

@@ -20,18 +20,6 @@ from kbpg.cluster.switchover import is_standby_leader
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused, UsageError
 from kbpg.meter import Meter, StallTimer
-from kbpg.migration.agent import UPGRADE
-from kbpg.migration.agent.messages import (
-    Analyze,
-    CleanUp,
-    CloseCluster,
-    IsOpen,
-    OpenCluster,
-    Publish,
-    ReadSystemIdentifier,
-    Resync,
-    StopFollowing,
-)
 from kbpg.migration.operations import cutover, nodes, recovery, routes, settings
 from kbpg.migration.operations import standby as standby_site
 from kbpg.migration.operations.cutover import Waits
@@ -49,6 +37,18 @@ from kbpg.migration.services.state import (
     Side,
     Upgrade,
     UpgradePhase,
+)
+from kbpg.on_host.migration import UPGRADE
+from kbpg.on_host.migration.messages import (
+    Analyze,
+    CleanUp,
+    CloseCluster,
+    IsOpen,
+    OpenCluster,
+    Publish,
+    ReadSystemIdentifier,
+    Resync,
+    StopFollowing,
 )
 from kbpg.operations.consensus import store_operations
 from kbpg.services.patroni import ConfigFact

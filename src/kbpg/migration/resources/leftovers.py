@@ -5,9 +5,9 @@ from __future__ import annotations
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import ABSENT, Change, Runtime, Want
-from kbpg.migration.agent import UPGRADE
-from kbpg.migration.agent.messages import CleanUp
 from kbpg.migration.services.agent import call_agent, local_server
+from kbpg.on_host.migration import UPGRADE
+from kbpg.on_host.migration.messages import CleanUp
 from kbpg.resources.databases import PrimaryResource
 from kbpg.services.sql_facts import RowsFact
 

@@ -1,4 +1,4 @@
-"""Send the migration agent (`kbpg.migration.agent`) to a db host, and run its commands."""
+"""Send the migration agent (`kbpg.on_host.migration`) to a db host, and run its commands."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from kbpg.agent.protocol import Reply
-from kbpg.migration import agent
-from kbpg.migration.agent.messages import AwaitComparison, ForgetComparison, MigrationRequest, Verified
+from kbpg.on_host import migration as agent
+from kbpg.on_host.migration.messages import AwaitComparison, ForgetComparison, MigrationRequest, Verified
+from kbpg.on_host.protocol import Reply
 from kbpg.services.agent_client import AgentClient
 from kbpg.services.agent_zip import build_agent_zip
 from kbpg.services.layout import OWNER, PATRONI, host_paths

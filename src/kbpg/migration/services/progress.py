@@ -9,7 +9,6 @@ from typing import Any
 from kbpg.cdc.services.slots import NodeSlots
 from kbpg.engine.facts import SqlFact
 from kbpg.hosts.sql import Login
-from kbpg.migration.agent import IMPORT, UPGRADE
 from kbpg.migration.services.state import (
     AWAITING_STANDBY,
     COPYING,
@@ -19,6 +18,7 @@ from kbpg.migration.services.state import (
     Import,
     Upgrade,
 )
+from kbpg.on_host.migration import IMPORT, UPGRADE
 from kbpg.services.sql_facts import RowsFact
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from kbpg.engine.context import Context, SiblingCluster
 from kbpg.errors import Refused
-from kbpg.migration.agent import FENCED, UPGRADE
+from kbpg.on_host.migration import FENCED, UPGRADE
 from kbpg.phases import Begins, Phase, RecordedProgress
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import IMPORT_STATE, UPGRADE_STATE, StateFile, is_plain_name

@@ -23,7 +23,7 @@ from kbpg.inventory.pooler_processes import (
 )
 from kbpg.inventory.types import METRICS_ROLE
 from kbpg.monitoring.steps import prometheus
-from kbpg.own_sessions import (
+from kbpg.on_host.own_sessions import (
     OWN_SETTINGS,
     format_options,
 )

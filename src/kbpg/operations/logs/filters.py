@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import METRICS_ROLE, STREAM_ROLE
-from kbpg.log_parsing.entries import Entry
-from kbpg.log_parsing.formats import Level
-from kbpg.log_parsing.lines import EPOCH, Timestamp
+from kbpg.on_host.log_parsing.entries import Entry
+from kbpg.on_host.log_parsing.formats import Level
+from kbpg.on_host.log_parsing.lines import EPOCH, Timestamp
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
 
 _SERVICE_ROLE = f"({METRICS_ROLE}|{STREAM_ROLE}|{POOLER_USER}|{REPLICATION_USER}|{REWIND_USER})"

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 
-from kbpg.log_parsing.lines import EPOCH, Timestamp, to_timestamp
+from kbpg.on_host.log_parsing.lines import EPOCH, Timestamp, to_timestamp
 from kbpg.operations.logs.reader import LogReader, SourcedEntry
 from kbpg.operations.logs.transfer import LogRequest
 from kbpg.wait import periodically

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from kbpg.errors import HostError
-from kbpg.log_parsing.entries import Entry, EntryAssembler
-from kbpg.log_parsing.lines import Timestamp
+from kbpg.on_host.log_parsing.entries import Entry, EntryAssembler
+from kbpg.on_host.log_parsing.lines import Timestamp
 from kbpg.operations.logs.filters import EntryFilter
 from kbpg.operations.logs.sources import Source
 from kbpg.operations.logs.transfer import LogRequest, Transfer

@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from kbpg.log_parsing.formats import without_time
+from kbpg.on_host.log_parsing.formats import without_time
 from kbpg.operations.logs.reader import SourcedEntry
 
 SHOWN_OCCURRENCES = 2

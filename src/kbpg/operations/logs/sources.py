@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from kbpg.engine.context import Context
 from kbpg.errors import UsageError
-from kbpg.log_parsing.entries import POSTGRESQL
+from kbpg.on_host.log_parsing.entries import POSTGRESQL
 from kbpg.operations.hooks import Component, OperationHooks
 from kbpg.services.consensus import STORES
 from kbpg.services.layout import HAPROXY, KEEPALIVED, PATRONI, PGBOUNCER

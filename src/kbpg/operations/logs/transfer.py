@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from kbpg.errors import HostError
 from kbpg.hosts.attached import run_attached
 from kbpg.local import load_host_script
-from kbpg.log_parsing.lines import EPOCH, LineSplitter, LogLine, Timestamp
+from kbpg.on_host.log_parsing.lines import EPOCH, LineSplitter, LogLine, Timestamp
 
 if TYPE_CHECKING:
     from kbpg.hosts.ssh import SshHost

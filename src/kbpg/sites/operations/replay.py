@@ -6,10 +6,10 @@ import time
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from kbpg.backup.agent.messages import CompareWithArchive
 from kbpg.backup.services.agent import call_agent
 from kbpg.errors import HostError, Refused
 from kbpg.meter import Meter
+from kbpg.on_host.backup.messages import CompareWithArchive
 from kbpg.services.layout import PATRONI
 from kbpg.services.sql_facts import RowsFact
 from kbpg.sites.operations.cluster import SiteCluster

@@ -1,4 +1,4 @@
-"""What a node reports about its site. node/site.py explains the fields."""
+"""What a node reports about its site. on_host/node/site.py explains the fields."""
 
 from __future__ import annotations
 

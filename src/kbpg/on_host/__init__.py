@@ -1,0 +1,1 @@
+"""The Python code that runs on the hosts. services/agent_zip.py packages each subpackage."""

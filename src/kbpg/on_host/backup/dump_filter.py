@@ -1,0 +1,230 @@
+"""Rewrite the script of `pg_dump --verbose`, so that whatever may evaluate an expression runs as its owner.
+
+That includes definitions: PostgreSQL folds constants in them, and checks literals against their domains.
+The script is in the database's encoding, so it is handled as bytes.
+"""
+
+# ruff: noqa: S608 (the queries are composed of constants)
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from kbpg.on_host.backup import owners
+from kbpg.on_host.backup.instance import Session
+from kbpg.on_host.protocol import AgentError
+
+BATCH_BYTES = 32 << 20
+"""How much of a table's data waits in a temporary table, until its owner inserts it."""
+_END_OF_ROWS = b"\\.\n"
+_HEADER = re.compile(rb"-- TOC entry \d+ \((class \d+ OID \d+)\)")
+_ATTACH = re.compile(rb'ALTER (?:TABLE ONLY|INDEX) ((?:"[^"]*"|[^" ])+) ATTACH PARTITION ')
+_QUOTE = re.compile(rb"""['"]|\$(?:[A-Za-z_]\w*)?\$""")
+
+# An enum's hash differs between databases, so pg_dump sends such a partition's rows through its root
+_IS_REROUTED = """exists (
+  select from pg_partition_ancestors(loaded.oid) join pg_partitioned_table on partrelid = relid
+   join pg_opclass on pg_opclass.oid = any(partclass) where partstrat = 'h' and opcname = 'enum_ops')"""
+# Whether COPY into the table `loaded` evaluates nothing
+_IS_PLAIN = f"""
+loaded.relkind = 'r' and loaded.relchecks = 0 and not {_IS_REROUTED}
+and not exists (
+  select from pg_attribute join pg_type own on own.oid = atttypid
+   left join pg_type element on element.oid = own.typelem
+  where attrelid = loaded.oid and (attgenerated <> ''
+    or own.typnamespace <> 'pg_catalog'::regnamespace and coalesce(element.typtype, own.typtype) not in ('b', 'e')))
+and not exists (
+  select from pg_partition_ancestors(loaded.oid) join pg_partitioned_table on partrelid = relid
+  where partexprs is not null)
+"""
+# An owner's function may have changed its other tables during the load
+_SETUP = f"""{owners.SETUP}
+create procedure pg_temp.kbpg_require_plain(target regclass, width int) language plpgsql as $$
+begin
+  perform from pg_class loaded
+  where oid = target and relnatts = width and not relhasindex and not relhastriggers and {_IS_PLAIN};
+  if not found then
+    raise 'the definition of % changed while it was being restored', target;
+  end if;
+end $$;
+""".encode()
+_SELECTED = """
+dumped as (
+  select oid from pg_namespace where nspname = coalesce(nullif(current_setting('kbpg.schema'), ''), nspname)),
+selected as (select tableoid, * from pg_class where relnamespace in (table dumped))
+"""
+_CALLS = f"""
+with recursive {_SELECTED}, {owners.SHARED_HIERARCHIES},
+part (class, id, relation, stored) as (
+  select tableoid, oid, oid, oid from selected where relkind not in ('S', 'c', 't')
+  union all select tableoid, oid, adrelid, 0 from pg_attrdef
+  union all select tableoid, oid, conrelid, case contype when 'f' then 0 else conindid end from pg_constraint
+  union all select tableoid, oid, tgrelid, 0 from pg_trigger where not tgisinternal
+  union all select tableoid, oid, ev_class, 0 from pg_rewrite
+  union all select tableoid, oid, polrelid, 0 from pg_policy
+  union all select tableoid, oid, stxrelid, 0 from pg_statistic_ext),
+object (class, id, owner, schema, stored) as (
+  select class, id, relowner, relnamespace, stored from part join selected on oid = relation
+  where relation not in (table shared)
+  union all select tableoid, oid, typowner, typnamespace, 0 from pg_type where typtype = 'd'
+  union all select pg_constraint.tableoid, pg_constraint.oid, typowner, typnamespace, 0
+    from pg_constraint join pg_type on pg_type.oid = contypid
+  union all select tableoid, oid, proowner, pronamespace, 0 from pg_proc
+    where prokind = 'a' or prosqlbody is not null
+      or proargdefaults is not null and prolang in (select oid from pg_language where lanpltrusted))
+select format('class %s OID %s', class, id), case when class = 'pg_class'::regclass then id::regclass::text end,
+  format('call pg_temp.kbpg_run_as(%L::regrole, %L::text[], ', owner::regrole, array(
+    with used as (
+      select refclassid, refobjid, found.* from (
+        select class, id
+        union select classid, objid from pg_depend where (refclassid, refobjid) = (class, id) and deptype <> 'n'
+      ) inline (classid, objid) join pg_depend using (classid, objid),
+        pg_identify_object(refclassid, refobjid, 0) found)
+    select array[unnest(array['usage', 'create']), 'schema', object.schema::regnamespace::text]
+    union select array['usage', 'schema', used.schema] from used where used.schema is not null
+    union select array['create', 'schema', stxnamespace::regnamespace::text] from pg_statistic_ext
+      where (tableoid, oid) = (class, id)
+    union select array['usage', 'foreign server', identity] from used where type = 'server'
+    union select array['execute', 'function', identity] from used
+      where type = 'function' and class = 'pg_trigger'::regclass
+    union select array['references', 'table', coalesce(relid, confrelid::regclass)::text]
+      from pg_constraint left join pg_partition_tree(confrelid) on true
+      where (pg_constraint.tableoid, oid) = (class, id) and contype = 'f'
+    -- Without this, a foreign key is validated row by row
+    union select array['select', 'table', confrelid::regclass::text] from pg_constraint
+      where (tableoid, oid) = (class, id) and contype = 'f' and has_table_privilege(owner, confrelid, 'select')
+    union select array['create', 'tablespace', quote_ident(spcname)]
+      from pg_class join pg_tablespace on pg_tablespace.oid = reltablespace where pg_class.oid = stored))
+from object join pg_roles on pg_roles.oid = owner where not rolsuper and object.schema in (table dumped)
+"""
+_TABLES = f"""
+with {_SELECTED}
+select format('class 0 OID %s', loaded.oid), case when not ({_IS_PLAIN}) then width::text end,
+  case when {_IS_PLAIN} then format('call pg_temp.kbpg_require_plain(%L::regclass, %s);', loaded.oid::regclass, width)
+  else format('call pg_temp.kbpg_run_as(%L::regrole, %L::text[], %L::text);', target.relowner::regrole,
+    array(select array['usage', 'schema', unnest(schemas || target.relnamespace)::regnamespace::text]),
+    format('insert into %s %s overriding system value select %s from pg_temp.kbpg_rows_%s',
+      target.oid::regclass, '(' || names || ')', casts, width)) end
+from selected loaded join pg_roles on pg_roles.oid = relowner
+ join pg_class target on target.oid = case when {_IS_REROUTED} then pg_partition_root(loaded.oid) else loaded.oid end,
+lateral (
+  select count(*) as width, string_agg(quote_ident(attname), ', ' order by n) as names,
+    string_agg(format('c%s::%s', n, format_type(atttypid, atttypmod)), ', ' order by n) as casts,
+    array_agg(distinct typnamespace) as schemas
+  from (select *, row_number() over (order by attnum) - 1 as n from pg_attribute
+    where attrelid = loaded.oid and attnum > 0 and not attisdropped and attgenerated = '') copied
+   join pg_type on pg_type.oid = atttypid) columns
+where loaded.relkind = 'r' and not rolsuper
+  and not exists (select from pg_depend where (classid, objid, deptype) = (loaded.tableoid, loaded.oid, 'e'))
+"""
+# Privileges come last in a database's dump, but the owners' functions need these earlier.
+# A schema's dump has none, which would let everyone execute its functions.
+_PRIVILEGES = f"""
+with {_SELECTED}
+select format('class %s OID %s', tableoid, oid), null,
+  string_agg(format('grant usage on schema %I to %s;', nspname,
+    case grantee when 0 then 'public' else grantee::regrole::text end), '')
+from pg_namespace, aclexplode(nspacl)
+where privilege_type = 'USAGE' and current_setting('kbpg.schema') = '' group by 1
+union all select format('class %s OID %s', tableoid, oid), null,
+  format('revoke all on routine %s from public;', oid::regprocedure)
+from pg_proc where pronamespace in (table dumped) and prosecdef and current_setting('kbpg.schema') <> ''
+  and not has_function_privilege('public', oid, 'execute')
+"""
+
+
+@dataclass(frozen=True)
+class _TableLoad:
+    """`call` inserts the rows of a temporary table with `staged_columns`. Without one, it precedes a plain COPY."""
+
+    call: bytes
+    staged_columns: int | None
+
+
+class DumpFilter:
+    """For the dump of a `schema` in the copy, or with "" of its whole database. It counts `tables` as they pass."""
+
+    def __init__(self, copy: Session, schema: str) -> None:
+        copy.execute("select set_config('kbpg.schema', %s, false)", [schema])
+        calls = _fetch_encoded(copy, _CALLS)
+        self._calls = {key: call for entry, name, call in calls for key in (entry, name) if key}
+        self._loads = {
+            entry: _TableLoad(call, int(width) if width else None)
+            for entry, width, call in _fetch_encoded(copy, _TABLES)
+        }
+        self._privileges = {entry: sql for entry, _, sql in _fetch_encoded(copy, _PRIVILEGES)}
+        self._staging_tables: set[bytes] = set()
+        self.tables = 0
+
+    def rewrite(self, dump: Iterator[bytes]) -> Iterator[bytes]:
+        """Yield the new script for the lines of the dump."""
+        entry = b""
+        definition: list[bytes] = []
+        for line in _join_quoted_lines(dump):
+            if header := _HEADER.match(line):
+                yield self._define(entry, definition) if entry else b"".join(definition) + _SETUP
+                entry = header[1]
+                definition = []
+            elif line.startswith(b"COPY "):
+                self.tables += 1
+                yield from self._load(entry, line, iter(lambda: next(dump, _END_OF_ROWS), _END_OF_ROWS))
+            elif line.startswith((b"SET default_table", b"\\", b"ALTER STATISTICS ")):  # for the superuser
+                yield self._define(entry, definition) + line
+                definition = []
+            elif line.strip() and not line.startswith(b"--"):
+                if not entry and line.startswith(b"CREATE "):
+                    raise AgentError("the output of pg_dump has an unknown format")
+                definition.append(line)
+        yield self._define(entry, definition)
+
+    def _define(self, entry: bytes, definition: list[bytes]) -> bytes:
+        sql = b"".join(definition)
+        attached = _ATTACH.match(sql)  # such an entry has no OID
+        if sql and (call := self._calls.get(attached[1] if attached else entry)):
+            sql = b"%s'%s'::text);\n" % (call, sql.replace(b"'", b"''"))
+        return sql + self._privileges.pop(entry, b"")
+
+    def _load(self, entry: bytes, statement: bytes, rows: Iterator[bytes]) -> Iterator[bytes]:
+        load = self._loads.get(entry, _TableLoad(b"", None))
+        if load.staged_columns is None:
+            yield load.call + statement
+            yield from rows
+            yield _END_OF_ROWS
+            return
+        # Tables of one width share it, because each table holds locks until the commit
+        staging = b"pg_temp.kbpg_rows_%d" % load.staged_columns
+        if staging not in self._staging_tables:
+            self._staging_tables.add(staging)
+            columns = b", ".join(b"c%d text" % number for number in range(load.staged_columns))
+            yield b"create table %s (%s); grant select on %s to public;\n" % (staging, columns, staging)
+        for first in rows:
+            yield b"copy %s from stdin;\n" % staging
+            yield first
+            size = len(first)
+            while size < BATCH_BYTES and (row := next(rows, None)):
+                size += len(row)
+                yield row
+            yield b"%s%s truncate %s;\n" % (_END_OF_ROWS, load.call, staging)
+
+
+def _fetch_encoded(copy: Session, query: str) -> list[tuple[bytes, bytes, bytes]]:
+    columns = ", ".join(f"convert_to(coalesce({name}, ''), getdatabaseencoding())" for name in "abc")
+    return copy.execute(f"select {columns} from ({query}) as rows (a, b, c)").fetchall()
+
+
+def _join_quoted_lines(dump: Iterator[bytes]) -> Iterator[bytes]:
+    """Yield lines that begin and end outside quotes, so that no name or function body can pose as a header."""
+    closing = None
+    lines = []
+    for line in dump:
+        lines.append(line)
+        position = len(line) if closing is None and line.startswith(b"--") else 0
+        while found := (closing or _QUOTE).search(line, position):
+            closing = None if closing else re.compile(re.escape(found[0]))
+            position = found.end()
+        if closing is None:
+            yield b"".join(lines)
+            lines = []
+    yield b"".join(lines)
