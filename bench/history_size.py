@@ -21,7 +21,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, cast
 
-from kbpg.history.services.reader import History
+from kbpg.capabilities.history.reader import History
 from kbpg.inventory.query_history import QueryHistory
 from kbpg.on_host.codec import to_json
 from kbpg.on_host.history.commands import build_handlers

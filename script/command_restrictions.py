@@ -2,7 +2,7 @@
 
 import sys
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.reference import render_markdown
 
 sys.stdout.write(render_markdown(CAPABILITIES))

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import typer
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli import console
 from kbpg.cli.app import build_root_command
 from kbpg.cli.former_spellings import to_current_spelling

@@ -11,8 +11,8 @@ import psycopg
 import pytest
 from tests.fakes.small_cluster import context
 
-from kbpg.backup.services.archiver import ArchiverFact
-from kbpg.backup.services.wal_stream import SafeFact
+from kbpg.capabilities.backup.services.archiver import ArchiverFact
+from kbpg.capabilities.backup.services.wal_stream import SafeFact
 
 
 @pytest.fixture

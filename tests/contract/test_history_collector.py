@@ -10,7 +10,7 @@ import pytest
 from tests.fakes.history_hosts import new_host, read  # noqa: F401 (a fixture)
 from tests.migration.servers import Node, give_to_server
 
-from kbpg.history.health.statements import sum_variants
+from kbpg.capabilities.history.statements import sum_variants
 from kbpg.on_host.history.messages import StatementFilter
 from kbpg.on_host.history.model import TimeRange
 from kbpg.on_host.history.recorder import Recorder, Recording

@@ -2,7 +2,7 @@
 
 from functools import cache, partial
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.app import build_root_command
 from kbpg.cli.declarations import declarations_of
 from kbpg.engine.options import Options

@@ -15,8 +15,8 @@ from typing import Any
 
 from tests.fakes.fake_host import Answer, FakeDirectory, FakeHost, UnsupportedByFake
 
-from kbpg.backup.services.backup_state import BackupStateFact
-from kbpg.backup.services.pgbackrest import CONFIG_FILE, SecretsFact
+from kbpg.capabilities.backup.services.backup_state import BackupStateFact
+from kbpg.capabilities.backup.services.pgbackrest import CONFIG_FILE, SecretsFact
 from kbpg.hosts.host import Output
 from kbpg.resources.connection_budget import DirectClientsFact
 from kbpg.resources.container import MemoryCgroupFact

@@ -14,16 +14,19 @@ from tests.fakes.certificates import placeholders
 from tests.fakes.fake_docker import listed
 from tests.fakes.probe_results import passed_probes
 
-from kbpg.backup.resources.repository import StanzasFact
-from kbpg.backup.resources.repository_order import Uploads, UploadsFact
-from kbpg.backup.resources.version import BackupServiceVersionFact, NodeVersionFact
-from kbpg.backup.services.archiver import Archiver, ArchiverFact
-from kbpg.backup.services.backup_state import BackupState, BackupStateFact
-from kbpg.backup.services.pgbackrest import SeenBackup, Stanza, repository_config_digest
-from kbpg.backup.services.repository_space import RepositorySpaceFact
-from kbpg.backup.services.wal_stream import DataLossWindow, SafeFact
-from kbpg.capabilities import CAPABILITIES
-from kbpg.cdc.services.slots import NodeSlots, SlotsFact
+from kbpg.capabilities.backup.resources.repository import StanzasFact
+from kbpg.capabilities.backup.resources.repository_order import Uploads, UploadsFact
+from kbpg.capabilities.backup.resources.version import BackupServiceVersionFact, NodeVersionFact
+from kbpg.capabilities.backup.services.archiver import Archiver, ArchiverFact
+from kbpg.capabilities.backup.services.backup_state import BackupState, BackupStateFact
+from kbpg.capabilities.backup.services.pgbackrest import SeenBackup, Stanza, repository_config_digest
+from kbpg.capabilities.backup.services.repository_space import RepositorySpaceFact
+from kbpg.capabilities.backup.services.wal_stream import DataLossWindow, SafeFact
+from kbpg.capabilities.cdc.slots import NodeSlots, SlotsFact
+from kbpg.capabilities.history.collector import CollectorStatusFact
+from kbpg.capabilities.migration.services.progress import ImportProgress, ImportProgressFact
+from kbpg.capabilities.monitoring.exporter_containers import MetricsFact
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cluster.assessment.host_promises import list_services
 from kbpg.cluster.assessment.log_promise import LogTail, LogTailFact
 from kbpg.cluster.assessment.queries import PostgresStatus, ReplicationConnection
@@ -51,10 +54,7 @@ from kbpg.health.queries import (
     list_step_resources,
 )
 from kbpg.health.snapshot import Snapshot
-from kbpg.history.services.collector import CollectorStatusFact
 from kbpg.inventory import load
-from kbpg.migration.services.progress import ImportProgress, ImportProgressFact
-from kbpg.monitoring.steps.exporter_containers import MetricsFact
 from kbpg.on_host.backup.verdict import BACKUPS, LAST_SEGMENT, Verdict
 from kbpg.on_host.history.settings import RecorderStatus
 from kbpg.resources.adoption import AdoptionCheck

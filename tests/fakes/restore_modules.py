@@ -1,6 +1,6 @@
 """Replace a function for all modules of a restore."""
 
-from kbpg.backup.operations import (
+from kbpg.capabilities.backup.operations import (
     restore,
     restore_copy,
     restore_finish,
@@ -8,7 +8,7 @@ from kbpg.backup.operations import (
     restore_rollback,
     restore_undo,
 )
-from kbpg.backup.services import agent
+from kbpg.capabilities.backup.services import agent
 
 
 def patch_restore(monkeypatch, name, replacement):

@@ -14,8 +14,8 @@ from tests.fakes.restore_modules import patch_restore
 from tests.fakes.simulation import OK, Simulation, node_status, resume_at_once
 from tests.fakes.small_cluster import DATABASES
 
-from kbpg.backup.operations import restore, restore_copy, restore_stop
-from kbpg.backup.operations.restore_placement import DiskSpace
+from kbpg.capabilities.backup.operations import restore, restore_copy, restore_stop
+from kbpg.capabilities.backup.operations.restore_placement import DiskSpace
 from kbpg.errors import HostError
 from kbpg.hosts.host import Output
 from kbpg.on_host.backup import datadirs, messages

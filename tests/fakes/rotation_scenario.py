@@ -22,7 +22,7 @@ from tests.fakes.fake_docker import docker, image, with_docker
 from tests.fakes.fake_host import FakeDirectory, FakeHost
 from tests.fakes.small_cluster import DATABASES, HOSTS, PROXIES
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cluster import pooler_pause
 from kbpg.credentials import certificate_store, scram
 from kbpg.credentials.certificates import pki_for_inventory

@@ -11,7 +11,7 @@ from tests.fakes.failpoints import Killed, killed_at
 from tests.fakes.fake_host import FakeFile, FakeHost, UnsupportedByFake
 from tests.fakes.small_cluster import DATABASES, PROXIES, context
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options

@@ -13,19 +13,19 @@ from tests.fakes.simulation import OK
 from tests.fakes.small_cluster import CREDENTIALS, HOSTS
 from tests.fakes.upgrade_simulation import UpgradeSimulation, major_of
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.migration.cli import sites as cli_sites
+from kbpg.capabilities.migration.cli.hooks import HOOKS
+from kbpg.capabilities.migration.health.diagnosis import MIGRATION_CHECKS
+from kbpg.capabilities.migration.operations import check, routes, sides, standby, upgrade
+from kbpg.capabilities.migration.services.state import read_state_files, serving_context
+from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.capabilities.sites.cluster import SiteCluster
+from kbpg.capabilities.sites.state import SiteReport
 from kbpg.engine.context import Context
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.load import load
-from kbpg.migration.cli import sites as cli_sites
-from kbpg.migration.cli.hooks import HOOKS
-from kbpg.migration.health.diagnosis import MIGRATION_CHECKS
-from kbpg.migration.operations import check, routes, sides, standby, upgrade
-from kbpg.migration.services.state import read_state_files, serving_context
-from kbpg.sites.operations.cluster import SiteCluster
-from kbpg.sites.services.state import SiteReport
 
 REPLICAS = [
     {"name": "late", "address": "192.0.2.4", "delay": "1h"},

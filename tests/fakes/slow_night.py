@@ -54,7 +54,7 @@ class SlowNight:
             return request.parse_reply(to_json(handlers[request.command].function(request)))
 
         monkeypatch.setattr(
-            "kbpg.history.services.reader.CollectorClient", lambda host: SimpleNamespace(call=call)
+            "kbpg.capabilities.history.reader.CollectorClient", lambda host: SimpleNamespace(call=call)
         )
 
     def _minute(self, node, number):

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from tests.fakes.certificates import placeholders
 from tests.fakes.fake_host import FakeFile, FakeHost
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact

@@ -1,6 +1,6 @@
 """The installation steps, and a way to run commands with others."""
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.steps import all_steps
 
 ALL_STEPS = all_steps(CAPABILITIES)

@@ -21,6 +21,8 @@ from tests.unit.cli.conftest import CREDENTIALS, DATABASES, INVENTORY, PROXIES
 from tests.unit.cli.test_replace_ca import cat, certificate_files, directory_of, read_file
 
 from kbpg.__main__ import run_command_line
+from kbpg.capabilities.sites.state import SiteReport
+from kbpg.capabilities.sites.status import STATUS
 from kbpg.cli.apply import apply_steps
 from kbpg.engine.model import Step
 from kbpg.engine.run import Run
@@ -32,8 +34,6 @@ from kbpg.operations.fence import FencePlan
 from kbpg.services.consensus_record import ConsensusRecord
 from kbpg.services.files import FileFact
 from kbpg.session import open_session
-from kbpg.sites.health.status import STATUS
-from kbpg.sites.services.state import SiteReport
 from kbpg.steps import s00_credentials
 
 STATE = "/opt/keybuzz/kbpg"
@@ -82,9 +82,9 @@ class TroubledCluster:
             "cli.session_setup.open_session": self._open_session,
             "cli.credentials.open_session": self._open_session,
             "cli.replace_ca.apply_steps": self._apply_steps,
-            "sites.cli.restrictions.site_report": lambda context, facts: self._site_report(context),
-            "sites.cli.restrictions.is_cluster_initialized": self._is_initialized,
-            "sites.health.status.STATUS": replace(STATUS, site_role=self._site_role),
+            "capabilities.sites.restrictions.site_report": lambda context, facts: self._site_report(context),
+            "capabilities.sites.restrictions.is_cluster_initialized": self._is_initialized,
+            "capabilities.sites.status.STATUS": replace(STATUS, site_role=self._site_role),
             "engine.run.WriteOutageGuard.can_start_changes": lambda *arguments: True,
             "operations.fence.plan_fencing": lambda runtime: FencePlan("db-1", ("db-2",), "", False),
         }

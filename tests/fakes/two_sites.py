@@ -9,13 +9,13 @@ from unittest.mock import MagicMock
 
 import yaml
 
+from kbpg.capabilities.sites.cluster import SiteCluster
+from kbpg.capabilities.sites.state import SiteFact
 from kbpg.engine.context import Scope
 from kbpg.inventory.load import load
 from kbpg.on_host.node.adapter import node as adapter
 from kbpg.on_host.node.peer import POSITION_QUERY
 from kbpg.on_host.node.site import LocalSite
-from kbpg.sites.operations.cluster import SiteCluster
-from kbpg.sites.services.state import SiteFact
 
 
 def write_inventories(directory, first=(), second=()):

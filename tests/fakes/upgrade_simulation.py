@@ -9,11 +9,11 @@ from types import SimpleNamespace
 from tests.fakes.simulation import OK, Simulation, node_status, resume_at_once
 from tests.fakes.small_cluster import PROXIES
 
-from kbpg.migration.cli import sites
-from kbpg.migration.health import promises
-from kbpg.migration.operations import check, cutover, nodes, settings, upgrade
-from kbpg.migration.services import agent
-from kbpg.migration.services.state import read_state_files, serving_context
+from kbpg.capabilities.migration.cli import sites
+from kbpg.capabilities.migration.health import promises
+from kbpg.capabilities.migration.operations import check, cutover, nodes, settings, upgrade
+from kbpg.capabilities.migration.services import agent
+from kbpg.capabilities.migration.services.state import read_state_files, serving_context
 from kbpg.on_host.migration.messages import Verified
 from kbpg.on_host.protocol import READY
 from kbpg.operations import patroni_pause

@@ -14,7 +14,7 @@ from tests.fakes.small_cluster import context
 from tests.golden.containers import PATRONI_IMAGE, container, docker
 from tests.lab.backups import until
 
-from kbpg.backup.services.pgbackrest import AGENT_ZIP, CONFIG_FILE, render_backup_files
+from kbpg.capabilities.backup.services.pgbackrest import AGENT_ZIP, CONFIG_FILE, render_backup_files
 from kbpg.inventory.backup import TESTED_PGBACKREST
 from kbpg.secret import Secret
 

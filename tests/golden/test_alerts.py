@@ -12,10 +12,10 @@ import pytest
 from tests.fakes.small_cluster import DATABASES, PROXIES, context
 from tests.golden.containers import container, docker, server_image
 
-from kbpg.maintenance.services.state import MaintenanceState, RunRecord, render_metrics
-from kbpg.monitoring.services.alerts import alert_rules
-from kbpg.monitoring.services.prometheus import RULES, render_prometheus_files
-from kbpg.monitoring.services.scrape_targets import list_scrape_targets
+from kbpg.capabilities.maintenance.state import MaintenanceState, RunRecord, render_metrics
+from kbpg.capabilities.monitoring.alerts import alert_rules
+from kbpg.capabilities.monitoring.prometheus import RULES, render_prometheus_files
+from kbpg.capabilities.monitoring.scrape_targets import list_scrape_targets
 
 CONTEXT = context(
     "backup: {repositories: [{type: host}]}\nmonitoring: {}\nconsensus: etcd\n"

@@ -5,7 +5,7 @@ import json
 import pytest
 from tests.golden.containers import container, docker, server_image
 
-from kbpg.monitoring.services.heartbeat import ALERT, RECEIVER_NAME, RULE
+from kbpg.capabilities.monitoring.heartbeat import ALERT, RECEIVER_NAME, RULE
 
 
 def case(name, *, fires, failures="0x20", up="1x20", receiver="team", reason="other"):

@@ -7,7 +7,7 @@ from tests.golden.containers import container, docker
 from tests.golden.pgbackrest_node import HOST, SFTP, image, running_node
 from tests.lab.backups import until
 
-from kbpg.backup.resources.version import SERVICE_VERSION
+from kbpg.capabilities.backup.resources.version import SERVICE_VERSION
 from kbpg.hosts.host import Output
 from kbpg.inventory.backup import TESTED_PGBACKREST
 

@@ -15,7 +15,7 @@ from tests.lab.sites import (
     assert_replicates,
 )
 
-from kbpg.sites.operations.rejoin import SiteRejoinPhase
+from kbpg.capabilities.sites.rejoin import SiteRejoinPhase
 
 
 @contextmanager

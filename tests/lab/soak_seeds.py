@@ -2,7 +2,7 @@
 
 from itertools import count, islice
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.drills.soak.events import all_events, skipped_events
 from kbpg.drills.soak.schedule import schedule
 from kbpg.inventory.load import load

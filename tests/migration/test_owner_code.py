@@ -14,12 +14,12 @@ from tests.unit.advice.remedies import summarize
 from tests.unit.advice.servers import SERVER_OPTIONS, advise
 from tests.unit.operations.test_psql import CONTEXT
 
-from kbpg.advice.cli.output import report_to_json
-from kbpg.advice.health import bloat
-from kbpg.advice.health.autovacuum import find_vacuum_backlogs
-from kbpg.advice.health.invalid_indexes import find_invalid_indexes
-from kbpg.advice.health.missing_indexes import find_missing_indexes
-from kbpg.advice.health.recall import RecallRequest, measure_recall
+from kbpg.capabilities.advice.health import bloat
+from kbpg.capabilities.advice.health.autovacuum import find_vacuum_backlogs
+from kbpg.capabilities.advice.health.invalid_indexes import find_invalid_indexes
+from kbpg.capabilities.advice.health.missing_indexes import find_missing_indexes
+from kbpg.capabilities.advice.health.recall import RecallRequest, measure_recall
+from kbpg.capabilities.advice.output import report_to_json
 from kbpg.drills import database as drill_database
 from kbpg.drills.workload import INSERT_SQL, LAST_ROW_SQL
 from kbpg.health.acceptance.access import LOGIN_QUERY

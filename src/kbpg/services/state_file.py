@@ -89,12 +89,12 @@ def _connected_host(runtime: Runtime, name: str) -> Writer:
 
 
 RESTORE_STATE = StateFile("restore.json")
-"""JSON: the stage and hosts of a restore (`backup/services/restore_state.py`)."""
+"""JSON: the stage and hosts of a restore (`capabilities/backup/services/restore_state.py`)."""
 RAFT_REBUILD_STATE = StateFile("raft-rebuild.json")
 """JSON: `id` is the rebuild's start time, in UTC."""
 CONSENSUS_STATE = StateFile("consensus.json")
 """JSON: see `services/consensus_record.py`."""
 UPGRADE_STATE, IMPORT_STATE = StateFile("upgrade.json"), StateFile("import.json")
-"""JSON: see `migration/services/state.py`."""
+"""JSON: see `capabilities/migration/services/state.py`."""
 PAUSE_STATE = StateFile("pause", on_proxies=True)
 """Timestamped lines that the pause guard writes (`cluster/pooler_pause.py`)."""

@@ -6,8 +6,8 @@ from tests.lab.backups import DATA, REPOSITORY, REPOSITORY_HOST, SCHEDULER_TIMEO
 from tests.lab.faults import psql
 from tests.lab.stalls import run_as_printed
 
-from kbpg.backup.health.promises import verifications
-from kbpg.backup.services.backup_state import BackupStateFact
+from kbpg.capabilities.backup.health.promises import verifications
+from kbpg.capabilities.backup.services.backup_state import BackupStateFact
 from kbpg.cluster.assessment.promises import Outcome, Promise
 from kbpg.hosts.host import Output
 

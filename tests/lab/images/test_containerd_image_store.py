@@ -7,7 +7,7 @@ import pytest
 from tests.lab import snapshots
 from tests.lab.harness import DB
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.engine.options import Options
 from kbpg.session import read_context
 from kbpg.steps.images import HAPROXY_IMAGE, patroni_image

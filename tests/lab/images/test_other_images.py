@@ -6,7 +6,7 @@ import pytest
 from tests.lab.backups import BackupCluster
 from tests.lab.harness import DB
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.engine.options import Options
 from kbpg.session import read_context
 from kbpg.steps.images import patroni_image

@@ -7,7 +7,7 @@ from tests.lab.faults_patroni import REST_PASSWORD, make_lag, startup_process
 from tests.lab.harness import DB, PROXIES, REST
 from tests.lab.load import no_client_errors
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.diagnose import REPAIR_NEEDS
 from kbpg.cluster.pooler_reconnect import reconnect_servers
 from kbpg.engine.options import Options

@@ -19,8 +19,8 @@ from tests.lab.harness import DB, PROXIES, Lab
 from tests.lab.load import no_client_errors, writing
 from tests.lab.shared_changes import growing_pools
 
+from kbpg.capabilities.monitoring.scrape_targets import list_scrape_targets
 from kbpg.inventory.load import load
-from kbpg.monitoring.services.scrape_targets import list_scrape_targets
 
 pytestmark = [pytest.mark.ordered, pytest.mark.timeout(1200)]
 

@@ -6,8 +6,8 @@ import pytest
 from tests.lab.faults import psql
 from tests.lab.harness import DB, PROXIES
 
-from kbpg.history.services.collector import CollectorClient
-from kbpg.history.services.reader import History
+from kbpg.capabilities.history.collector import CollectorClient
+from kbpg.capabilities.history.reader import History
 from kbpg.hosts.host import Output
 from kbpg.lab.docker import PREFIX
 from kbpg.on_host.history.messages import StatementFilter

@@ -22,7 +22,7 @@ from tests.lab.sites import (
     start_second_site,
 )
 
-from kbpg.sites.operations.switchover import SiteSwitchoverPhase
+from kbpg.capabilities.sites.switchover import SiteSwitchoverPhase
 
 pytestmark = pytest.mark.timeout(1500)
 ROUND_TRIPS = 5

@@ -10,7 +10,7 @@ from tests.lab.load import no_client_errors
 from tests.lab.sites import describe_second_site, install_first_site, open_sites
 from tests.lab.soak_seeds import soak_command
 
-from kbpg.sites.operations.rejoin import SiteRejoinPhase
+from kbpg.capabilities.sites.rejoin import SiteRejoinPhase
 
 pytestmark = [pytest.mark.layout("etcd"), pytest.mark.timeout(900)]
 

@@ -1,7 +1,7 @@
 """Run sources of advice against local servers."""
 
-from kbpg.advice.health.model import Source
-from kbpg.advice.health.survey import Cluster, survey
+from kbpg.capabilities.advice.health.model import Source
+from kbpg.capabilities.advice.health.survey import Cluster, survey
 
 SERVER_OPTIONS = "-c shared_preload_libraries=pg_stat_statements -c random_page_cost=1.1 -c jit=off"
 

@@ -10,8 +10,8 @@ import psycopg
 import pytest
 from tests.fakes.small_cluster import context
 
-from kbpg.advice.health.nodes import connect_to_node
-from kbpg.advice.health.observers import locate_observers
+from kbpg.capabilities.advice.health.nodes import connect_to_node
+from kbpg.capabilities.advice.health.observers import locate_observers
 from kbpg.engine.context import SiblingCluster
 from kbpg.hosts import sql
 

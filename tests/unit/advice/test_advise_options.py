@@ -3,8 +3,8 @@
 import pytest
 from tests.fakes.command_line import invoke
 
-from kbpg.advice.cli.recall import _read_vectors
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.advice.cli_recall import _read_vectors
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.engine.options import Options
 from kbpg.errors import UsageError
 

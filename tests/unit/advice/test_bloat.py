@@ -6,8 +6,8 @@ import pytest
 from tests.unit.advice.remedies import follow, run_statements, summarize
 from tests.unit.advice.servers import advise
 
-from kbpg.advice.health.autovacuum import find_vacuum_backlogs
-from kbpg.advice.health.bloat import find_bloat
+from kbpg.capabilities.advice.health.autovacuum import find_vacuum_backlogs
+from kbpg.capabilities.advice.health.bloat import find_bloat
 
 pytestmark = pytest.mark.external
 

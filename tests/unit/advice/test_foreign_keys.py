@@ -4,8 +4,8 @@ import pytest
 from tests.unit.advice.servers import advise
 from tests.unit.advice.test_missing_indexes import proposed, run, run_as_printed
 
-from kbpg.advice.health.missing_indexes import find_missing_indexes
-from kbpg.advice.services.indexes import read_indexes
+from kbpg.capabilities.advice.health.missing_indexes import find_missing_indexes
+from kbpg.capabilities.advice.services.indexes import read_indexes
 
 pytestmark = pytest.mark.external
 

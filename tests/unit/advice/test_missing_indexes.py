@@ -10,13 +10,13 @@ from psycopg.sql import SQL
 from tests.migration.servers import programs
 from tests.unit.advice.servers import advise, cluster_of
 
-from kbpg.advice.cli.output import format_report
-from kbpg.advice.health.missing_indexes import find_missing_indexes
-from kbpg.advice.health.model import Source
-from kbpg.advice.health.statements import read_statements
-from kbpg.advice.health.survey import survey
-from kbpg.advice.services import hypothetical
-from kbpg.advice.services.workload import RecordedWorkload
+from kbpg.capabilities.advice.health.missing_indexes import find_missing_indexes
+from kbpg.capabilities.advice.health.model import Source
+from kbpg.capabilities.advice.health.statements import read_statements
+from kbpg.capabilities.advice.health.survey import survey
+from kbpg.capabilities.advice.output import format_report
+from kbpg.capabilities.advice.services import hypothetical
+from kbpg.capabilities.advice.services.workload import RecordedWorkload
 from kbpg.cli.console import Style, to_plain_text
 from kbpg.local import DEFAULT_INVENTORY
 

@@ -12,12 +12,12 @@ from tests.migration.servers import Node
 from tests.unit.advice.remedies import follow, run_statements, summarize
 from tests.unit.advice.servers import SERVER_OPTIONS, advise, cluster_of
 
-from kbpg.advice.health.invalid_indexes import find_invalid_indexes
-from kbpg.advice.health.needless_indexes import find_needless_indexes
-from kbpg.advice.health.observers import Observers
-from kbpg.advice.health.sources import list_sources
-from kbpg.advice.health.survey import survey
-from kbpg.advice.services.index_usage import FileAges, NodeUsage, read_usage
+from kbpg.capabilities.advice.health.invalid_indexes import find_invalid_indexes
+from kbpg.capabilities.advice.health.needless_indexes import find_needless_indexes
+from kbpg.capabilities.advice.health.observers import Observers
+from kbpg.capabilities.advice.health.sources import list_sources
+from kbpg.capabilities.advice.health.survey import survey
+from kbpg.capabilities.advice.services.index_usage import FileAges, NodeUsage, read_usage
 
 pytestmark = pytest.mark.external
 
@@ -50,7 +50,7 @@ def scan(server, condition):
 @pytest.fixture
 def old_statistics(monkeypatch):
     monkeypatch.setattr(
-        "kbpg.advice.health.unused_indexes.read_usage",
+        "kbpg.capabilities.advice.health.unused_indexes.read_usage",
         lambda connection: NodeUsage(2 * DAY, read_usage(connection).last_scans),
     )
 

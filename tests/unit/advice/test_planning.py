@@ -7,11 +7,11 @@ import psycopg
 import pytest
 from tests.unit.advice.servers import SERVER_OPTIONS, advise, cluster_of
 
-from kbpg.advice.health.model import Source
-from kbpg.advice.health.survey import survey
-from kbpg.advice.services import scratch
-from kbpg.advice.services.planner import Planner
-from kbpg.advice.services.workload import Statement
+from kbpg.capabilities.advice.health.model import Source
+from kbpg.capabilities.advice.health.survey import survey
+from kbpg.capabilities.advice.services import scratch
+from kbpg.capabilities.advice.services.planner import Planner
+from kbpg.capabilities.advice.services.workload import Statement
 from kbpg.errors import HostError, UsageError
 from kbpg.on_host.migration.ddl_block import _BLOCK_DDL
 

@@ -9,9 +9,9 @@ from tests.fakes.vectors import HeldOutQueries
 from tests.unit.advice.remedies import follow, run_statements, summarize
 from tests.unit.advice.servers import advise
 
-from kbpg.advice.health.recall import RecallRequest, measure_recall
-from kbpg.advice.health.vector_memory import find_oversized_indexes
-from kbpg.advice.health.vector_searches import find_unindexed_searches
+from kbpg.capabilities.advice.health.recall import RecallRequest, measure_recall
+from kbpg.capabilities.advice.health.vector_memory import find_oversized_indexes
+from kbpg.capabilities.advice.health.vector_searches import find_unindexed_searches
 from kbpg.errors import KbpgError
 
 pytestmark = pytest.mark.external

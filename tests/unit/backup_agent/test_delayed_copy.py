@@ -4,7 +4,7 @@ import pytest
 from tests.fakes.agent_host import at, backup, configure, data
 from tests.fakes.agent_replies import PLANNED
 
-from kbpg.backup.operations.restore_copy import CopyRequest, is_reusable
+from kbpg.capabilities.backup.operations.restore_copy import CopyRequest, is_reusable
 from kbpg.on_host.backup import cluster, datadirs, host, tablespaces
 from kbpg.on_host.backup.delayed import PausedReplica
 from kbpg.on_host.backup.instance import Instance

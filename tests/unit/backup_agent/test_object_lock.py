@@ -8,8 +8,8 @@ import pytest
 from tests.fakes.agent_host import NOON, STANZA, at, backup, configure, data, history, segment
 from tests.fakes.health_scenario import Scenario
 
-from kbpg.backup.health.object_lock import protection_queries
-from kbpg.backup.services.backup_state import BackupState, BackupStateFact
+from kbpg.capabilities.backup.health.object_lock import protection_queries
+from kbpg.capabilities.backup.services.backup_state import BackupState, BackupStateFact
 from kbpg.health.finding import Severity
 from kbpg.inventory.backup import Backup
 from kbpg.on_host.backup import host, object_lock, repository, s3

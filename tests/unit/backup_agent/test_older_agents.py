@@ -10,7 +10,7 @@ from tests.fakes.agent_replies import COMMIT
 from tests.fakes.local_agent import LocalHost
 
 import kbpg
-from kbpg.backup.services.agent import call_agent, run_job
+from kbpg.capabilities.backup.services.agent import call_agent, run_job
 from kbpg.errors import HostError
 from kbpg.on_host.backup import messages
 from kbpg.on_host.backup.planner import RecoveryPlan, Target
@@ -93,7 +93,7 @@ def install(disk, tmp_path, source_of):
     def install_release(release):
         code = SINGLE_FILE_LAUNCHER if release == SINGLE_FILE else LAUNCHER
         if release != CURRENT:
-            code = code.replace("kbpg.on_host.backup", "kbpg.backup" + ".agent")
+            code = code.replace("kbpg.on_host.backup", "kbpg.capabilities.backup" + ".agent")
         launcher = tmp_path / "launcher.py"
         launcher.write_text(f"SOURCE = {str(source_of(release))!r}\n{code}")
         return LocalHost(launcher)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tests.fakes.small_cluster import context
 
-from kbpg.backup.services import pgbackrest
+from kbpg.capabilities.backup.services import pgbackrest
 from kbpg.on_host import backup as agent
 from kbpg.on_host.backup import host
 from kbpg.on_host.backup.commands import HANDLERS

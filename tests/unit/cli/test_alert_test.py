@@ -12,9 +12,9 @@ from tests.unit.cli.conftest import CREDENTIALS
 from tests.unit.cli.test_monitoring import documented_keys
 
 from kbpg.__main__ import run_command_line
+from kbpg.capabilities.monitoring.alertmanager import LOG_DELIVERIES, render_alertmanager_config
 from kbpg.engine.model import Runtime
 from kbpg.hosts.host import Output
-from kbpg.monitoring.services.alertmanager import LOG_DELIVERIES, render_alertmanager_config
 from kbpg.services.files import FileFact, FileState, content_digest
 
 RECEIVERS = """\

@@ -16,7 +16,8 @@ from tests.fakes.two_sites import write_inventories
 from tests.unit.cli.conftest import CREDENTIALS, Scenario, Thing
 
 from kbpg.__main__ import run_command_line
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.capabilities.sites.status import STATUS
 from kbpg.credentials import client_certificates as store
 from kbpg.credentials.certificate_store import load as load_certificates
 from kbpg.credentials.certificate_store import write as write_certificates
@@ -36,7 +37,6 @@ from kbpg.operations.replace_ca import NEW_CA
 from kbpg.services.site_changes import PENDING_STATE, clear_pending, read_pending_changes, record_pending
 from kbpg.session import Session, read_context
 from kbpg.session.checks import check_declared
-from kbpg.sites.health.status import STATUS
 from kbpg.steps.s00_credentials import CredentialsFile
 
 A, B = "a/inventory.yaml", "b/inventory.yaml"
@@ -112,7 +112,7 @@ def pair(tmp_path, monkeypatch):
     use_steps(monkeypatch, steps)
     for module in ("session_setup", "all_sites"):
         monkeypatch.setattr(f"kbpg.cli.{module}.open_session", pair.open_session)
-    monkeypatch.setattr("kbpg.sites.health.status.STATUS", replace(STATUS, site_role=pair.role))
+    monkeypatch.setattr("kbpg.capabilities.sites.status.STATUS", replace(STATUS, site_role=pair.role))
     monkeypatch.setattr("kbpg.cli.all_sites.await_replay", lambda *_: None)
     monkeypatch.setattr("kbpg.engine.canary.WriteCanary.start", lambda _: None)
     monkeypatch.setattr("kbpg.services.tls_change.is_tls_mode_changing", lambda *_, **more: False)

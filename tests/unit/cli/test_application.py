@@ -12,7 +12,7 @@ from tests.fakes.steps import use_steps
 from tests.unit.cli.conftest import Scenario, Thing
 
 from kbpg.__main__ import run_command_line
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Stage, Step
 from kbpg.services.connection_strings import FORMATS
 from kbpg.steps import all_steps

@@ -16,7 +16,7 @@ from tests.fakes.steps import use_steps
 from tests.unit.cli.conftest import PASSWORD, Thing
 
 from kbpg.__main__ import run_command_line
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.apply import APPLY_ALL_NEEDS
 from kbpg.cli.install import STEP_NEEDS
 from kbpg.cli.plan import PLAN_NEEDS

@@ -8,12 +8,12 @@ from tests.fakes.command_line import parse
 from tests.fakes.health_scenario import Scenario
 from tests.fakes.small_cluster import context
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.monitoring.alerts import alert_rules
+from kbpg.capabilities.monitoring.metrics import metrics_from_diagnosis
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.former_spellings import to_current_spelling
 from kbpg.health.diagnose import all_checks, run_checks
 from kbpg.inventory.reference import json_schema
-from kbpg.monitoring.report.metrics import metrics_from_diagnosis
-from kbpg.monitoring.services.alerts import alert_rules
 
 WITH_ALL_ALERTS = """
 consensus: etcd

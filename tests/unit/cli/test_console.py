@@ -10,7 +10,7 @@ import threading
 import pytest
 from tests.fakes.waiting import HANG_TIMEOUT, until
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.console import Console, Line, Style, require_confirmation, to_plain_text
 from kbpg.engine.options import Options
 from kbpg.errors import Refused

@@ -12,7 +12,8 @@ from tests.fakes.command_line import declared_needs
 from tests.unit.cli.conftest import INVENTORY
 from tests.unit.cli.test_outdated_files import hosts  # noqa: F401 (fixture)
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.capabilities.sites.state import SiteReport
 from kbpg.cli.app import build_root_command
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group, command_with_subcommands
@@ -22,7 +23,6 @@ from kbpg.engine.options import Options
 from kbpg.errors import Refused
 from kbpg.needs import NO_SESSION, Access, Needs, Situation
 from kbpg.session import UserInteraction, open_session
-from kbpg.sites.services.state import SiteReport
 
 PAGE = Path(__file__).parents[3] / "docs" / "command-restrictions.md"
 NEW_COMMAND = Needs(Access.CONFIGURE)
@@ -101,7 +101,7 @@ def open_at(request, monkeypatch):
 
     def open_with(report, needs):
         messages = []
-        monkeypatch.setattr("kbpg.sites.cli.restrictions.site_report", lambda context, facts: report)
+        monkeypatch.setattr("kbpg.capabilities.sites.restrictions.site_report", lambda context, facts: report)
         with open_session(
             Options(capabilities=CAPABILITIES), "any name", needs, UserInteraction(tell=messages.append)
         ):
@@ -140,7 +140,9 @@ def test_a_restore_at_the_source_announces_that_the_standby_must_rejoin(open_at)
 
 @pytest.fixture
 def empty_site(monkeypatch):
-    monkeypatch.setattr("kbpg.sites.cli.restrictions.is_cluster_initialized", lambda context, facts: False)
+    monkeypatch.setattr(
+        "kbpg.capabilities.sites.restrictions.is_cluster_initialized", lambda context, facts: False
+    )
     return replace(SOURCE, paired=False)
 
 

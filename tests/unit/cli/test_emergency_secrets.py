@@ -12,7 +12,7 @@ from tests.unit.cli.conftest import CREDENTIALS, DATABASES, PASSWORD
 from tests.unit.cli.test_outdated_files import alice, hosts  # noqa: F401 (fixtures)
 
 from kbpg import session
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.credentials.certificate_store import StoredCertificates, write
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.engine.options import Options

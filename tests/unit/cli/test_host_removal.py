@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 from tests.fakes.small_cluster import DATABASES, PROXIES, context, looking
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli import host_removal as command
 from kbpg.engine.model import Impact, Status
 from kbpg.engine.options import Options

@@ -12,7 +12,7 @@ from tests.unit.cli import test_recover
 from tests.unit.cli.test_recover import BASE, all_files
 
 from kbpg import session
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.console import Console
 from kbpg.cli.credentials import ROTATE_NEEDS
 from kbpg.engine.options import Options

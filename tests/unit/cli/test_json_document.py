@@ -15,7 +15,7 @@ from tests.unit.cli.conftest import Scenario
 from tests.unit.health.test_status_answers import QueryBatch
 
 from kbpg.__main__ import run_command_line
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.app import build_root_command
 from kbpg.cli.diagnose import diagnosis_to_json as diagnosed
 from kbpg.cli.status_screen import status_to_json as status

@@ -20,6 +20,7 @@ from tests.unit.cli.test_json_document import sections
 from tests.unit.health.test_health_findings import wrong_mode
 
 from kbpg.__main__ import run_command_line
+from kbpg.capabilities.monitoring import cli as monitoring
 from kbpg.credentials.certificate_store import StoredCertificates, write
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.model import ExtraSecrets, generate
@@ -27,7 +28,6 @@ from kbpg.engine.options import Options
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.settings import NullRecorder
 from kbpg.inventory.load import load
-from kbpg.monitoring.cli import monitoring
 from kbpg.needs import READ_FOR_DIAGNOSIS, Needs
 from kbpg.session import Session, read_context
 

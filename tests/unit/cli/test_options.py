@@ -12,7 +12,7 @@ from syrupy.assertion import SnapshotAssertion
 from tests.fakes.command_line import required_words
 
 from kbpg.__main__ import run_command_line
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.app import build_root_command
 from kbpg.cli.options import COMMANDS_WITH_LIMIT
 from kbpg.engine.options import Options

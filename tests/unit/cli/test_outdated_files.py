@@ -18,7 +18,7 @@ from tests.unit.cli.conftest import CREDENTIALS, DATABASES, INVENTORY, PASSWORD,
 
 from kbpg import session
 from kbpg.__main__ import run_command_line
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.config import SET_NEEDS
 from kbpg.cli.console import Console
 from kbpg.cli.credentials import ROTATE_NEEDS

@@ -21,8 +21,8 @@ from tests.fakes.slow_night import (
 from tests.unit.cli.conftest import CREDENTIALS, INVENTORY, PASSWORD
 
 from kbpg.__main__ import run_command_line
+from kbpg.capabilities.history.statements import EXTENSION_SCHEMA_SQL
 from kbpg.errors import Unreachable
-from kbpg.history.health.statements import EXTENSION_SCHEMA_SQL
 from kbpg.hosts.controller import LocalHost
 from kbpg.records.applied import AppliedRecord, Origin, Revision
 from kbpg.secret import mask_sql_passwords
@@ -38,7 +38,7 @@ def use_live_statements(monkeypatch, rows):
             return [(3,)]
         return [("public",)] if query == EXTENSION_SCHEMA_SQL else rows[node]
 
-    monkeypatch.setattr("kbpg.history.health.statements.query_node", query_node)
+    monkeypatch.setattr("kbpg.capabilities.history.statements.query_node", query_node)
 
 
 @pytest.fixture(scope="module")
@@ -207,7 +207,7 @@ def test_refusal(queries, words, code, message):
 def test_without_a_range_the_primary_is_read_as_in_earlier_releases(queries, monkeypatch):
     rows = {"db-2": [("kb_app", "shop", -7, "SELECT $1", 4, 2.0, 5, 0, 0, 8192)]}
     use_live_statements(monkeypatch, rows)
-    monkeypatch.setattr("kbpg.history.cli.queries.find_primary", lambda runtime: "db-2")
+    monkeypatch.setattr("kbpg.capabilities.history.cli.find_primary", lambda runtime: "db-2")
     released = {
         "role": "kb_app",
         "database": "shop",
@@ -226,7 +226,7 @@ def test_without_a_range_the_primary_is_read_as_in_earlier_releases(queries, mon
 
 
 def test_waits_lists_internal_statements_only_on_request(queries, last_hour, monkeypatch):
-    monkeypatch.setattr("kbpg.history.health.own_statements._PROBES", (UPDATE.text,))
+    monkeypatch.setattr("kbpg.capabilities.history.own_statements._PROBES", (UPDATE.text,))
     shown, everything = (queries("waits", *last_hour, "--json", *flags) for flags in ((), ("--all",)))
     assert set(texts(everything)) - set(texts(shown)) == {UPDATE.text}
     assert shown["load"] == everything["load"]

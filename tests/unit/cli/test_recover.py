@@ -20,8 +20,10 @@ from tests.unit.cli.test_outdated_files import RECORD, STATE, read_file, stored_
 
 from kbpg import session
 from kbpg.__main__ import run_command_line
-from kbpg.backup.services.pgbackrest import SecretsFact, render_backup_files
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.backup.services.pgbackrest import SecretsFact, render_backup_files
+from kbpg.capabilities.monitoring.alertmanager import render_alertmanager_config
+from kbpg.capabilities.monitoring.heartbeat import read_url
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.credentials import scram
 from kbpg.credentials.certificate_store import StoredCertificates, write
 from kbpg.credentials.certificates import pki_for_inventory
@@ -30,8 +32,6 @@ from kbpg.engine.options import Options
 from kbpg.errors import Unreachable
 from kbpg.hosts.host import Output
 from kbpg.inventory.load import load
-from kbpg.monitoring.services.alertmanager import render_alertmanager_config
-from kbpg.monitoring.services.heartbeat import read_url
 from kbpg.secret import Secret
 from kbpg.services.files import FileFact
 from kbpg.services.running_config import PatroniInUseFact, PoolerInUseFact
@@ -177,7 +177,7 @@ def disaster(scenario, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("kbpg.session.opening.connect_all", found.connect)
     monkeypatch.setattr("kbpg.cli.recover.connect_all", found.connect)
     monkeypatch.setattr("kbpg.hosts.ssh.connect", lambda *args, **more: next(iter(found.hosts.values())))
-    monkeypatch.setattr("kbpg.sites.cli.restrictions.check_command", lambda *args: None)
+    monkeypatch.setattr("kbpg.capabilities.sites.restrictions.check_command", lambda *args: None)
     use_steps(monkeypatch, (all_steps(CAPABILITIES)[0], Step(5, "roles", "", lambda context: [])))
     found.install()
     (tmp_path / "empty").mkdir()

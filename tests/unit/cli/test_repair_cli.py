@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.console import Console, to_plain_text
 from kbpg.cli.diagnose import ConsoleRepairPrompter, format_repair_summary
 from kbpg.engine.options import Options

@@ -19,6 +19,7 @@ from tests.fakes.steps import use_steps
 from tests.unit.cli.conftest import CREDENTIALS
 
 from kbpg.__main__ import run_command_line
+from kbpg.capabilities.sites.status import STATUS
 from kbpg.cli.console import EXIT_INTERRUPTED
 from kbpg.credentials import ca_replacement, certificates, storage
 from kbpg.engine.model import Placed, Stage, Step
@@ -27,7 +28,6 @@ from kbpg.hosts.host import Output
 from kbpg.inventory.topology import SiteRole
 from kbpg.operations.replace_ca import ReplaceCaPhase
 from kbpg.services.files import NOT_FOUND_STATUS, FileFact, content_digest
-from kbpg.sites.health.status import STATUS
 from kbpg.steps import s00_credentials
 from kbpg.steps.node import tls_file_resources
 
@@ -76,8 +76,8 @@ class Hosts:
         )
         use_steps(monkeypatch, fake_steps)
         monkeypatch.setattr("kbpg.session.opening.connect_all", self._connect)
-        monkeypatch.setattr("kbpg.sites.cli.restrictions.check_command", lambda *arguments: None)
-        monkeypatch.setattr("kbpg.sites.health.status.STATUS", replace(STATUS, site_role=self._role))
+        monkeypatch.setattr("kbpg.capabilities.sites.restrictions.check_command", lambda *arguments: None)
+        monkeypatch.setattr("kbpg.capabilities.sites.status.STATUS", replace(STATUS, site_role=self._role))
         monkeypatch.setattr("kbpg.engine.run.WriteOutageGuard.can_start_changes", lambda *arguments: True)
         for name in (
             "require_new_ca_trusted",

@@ -11,11 +11,15 @@ import pytest
 from tests.fakes.small_cluster import CREDENTIALS, context
 
 from kbpg.__main__ import run_command_line
-from kbpg.backup.cli.recovery_target import parse_target, parse_time
-from kbpg.backup.cli.restore import _confirm_fewer_replicas, _load_partial_restore, _validate_clone_inventory
-from kbpg.backup.operations import delayed_replica, restore_copy
-from kbpg.backup.operations.restore_placement import CopyPlacement
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.backup.cli.recovery_target import parse_target, parse_time
+from kbpg.capabilities.backup.cli.restore import (
+    _confirm_fewer_replicas,
+    _load_partial_restore,
+    _validate_clone_inventory,
+)
+from kbpg.capabilities.backup.operations import delayed_replica, restore_copy
+from kbpg.capabilities.backup.operations.restore_placement import CopyPlacement
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.console import Console
 from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError

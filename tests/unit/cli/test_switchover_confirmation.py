@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli import session_setup
 from kbpg.cli.console import Console
 from kbpg.cluster import switchover_warnings

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from tests.fakes.small_cluster import HOSTS
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.credentials import rotation
 from kbpg.credentials.file import complete_credentials, parse, render
 from kbpg.credentials.model import BACKUP_KEY, EXTERNAL_SECRET_NAMES, ExtraSecrets, all_secrets, generate

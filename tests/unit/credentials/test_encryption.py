@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from kbpg.__main__ import run_command_line
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.credentials import certificate_store, file, rotation
 from kbpg.engine.options import Options
 from kbpg.errors import CredentialsError
@@ -301,7 +301,7 @@ def test_plain_files_ignore_the_users_own_copy_and_do_not_import_age(kbpg):
     ENCRYPTED.write_text("a backup")
     step_00()
     script = (
-        "import sys, kbpg.cli.credentials as c; from kbpg.capabilities import CAPABILITIES; "
+        "import sys, kbpg.cli.credentials as c; from kbpg.capabilities.registry import CAPABILITIES; "
         "c.read_context(c.Options(capabilities=CAPABILITIES)); print(*sys.modules)"
     )
     assert b"pyrage" not in run(sys.executable, "-c", script)
@@ -325,8 +325,8 @@ def test_set_and_unset_repair_a_file_that_is_invalid(team):
 
 
 def test_files_that_the_inventory_names_are_encrypted(kbpg, keys):
-    from kbpg.monitoring.services.alertmanager import _load_receivers_file
-    from kbpg.monitoring.services.heartbeat import read_url
+    from kbpg.capabilities.monitoring.alertmanager import _load_receivers_file
+    from kbpg.capabilities.monitoring.heartbeat import read_url
 
     (DIRECTORY / "pki").rename(DIRECTORY / "own")
     (receivers := DIRECTORY / "receivers.yaml").write_text("receivers: [{name: PASS=}]\n")
@@ -344,7 +344,7 @@ def test_files_that_the_inventory_names_are_encrypted(kbpg, keys):
 
 
 def test_a_repository_key_is_encrypted(kbpg, keys):
-    from kbpg.backup.services.pgbackrest import _read_key_file
+    from kbpg.capabilities.backup.services.pgbackrest import _read_key_file
 
     (key := DIRECTORY / "gcs.json").write_text("PRIVATE KEY")
     repository = f"{{type: gcs, bucket: backups, key: {key}}}"

@@ -12,9 +12,13 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context
 
-from kbpg.backup.drills import backups
-from kbpg.backup.drills.backups import ClockReading, primary_if_no_restore_leftovers, revert_restore_drill
-from kbpg.backup.operations import restore_resume, restore_undo
+from kbpg.capabilities.backup.drills import backups
+from kbpg.capabilities.backup.drills.backups import (
+    ClockReading,
+    primary_if_no_restore_leftovers,
+    revert_restore_drill,
+)
+from kbpg.capabilities.backup.operations import restore_resume, restore_undo
 from kbpg.drills.observer import DrillCluster, RunningDrill
 from kbpg.drills.workload import Attempt, AttemptOutcome
 from kbpg.engine.gather import make_cluster_runtime

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from tests.fakes.small_cluster import HOSTS
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.console import Console
 from kbpg.cli.drill import _save_measurements
 from kbpg.drills.catalogue import all_drills

@@ -12,8 +12,8 @@ from types import SimpleNamespace
 import pytest
 from tests.fakes.small_cluster import context
 
-from kbpg.backup.drills.backups import repository_ports
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.backup.drills.backups import repository_ports
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.drills import catalogue, host_faults, run, undo
 from kbpg.drills.run import DrillRequest, describe_skipped_drills, drills_in_run_order, select_runnable_drills
 from kbpg.drills.undo import UndoKind, UndoStep

@@ -9,7 +9,7 @@ import pytest
 from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.small_cluster import DATABASES, context
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.drills import run, undo
 from kbpg.drills.catalogue import find_drill_by_name
 from kbpg.drills.observer import DrillCluster

@@ -4,9 +4,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from kbpg.capabilities.log_shipping.shipper import Delivery
+from kbpg.capabilities.log_shipping.soak import check_logs_are_delivered
 from kbpg.errors import KbpgError
-from kbpg.log_shipping.drills.hooks import check_logs_are_delivered
-from kbpg.log_shipping.services.shipper import Delivery
 
 
 def test_only_the_hosts_that_do_not_catch_up_are_named(clock):

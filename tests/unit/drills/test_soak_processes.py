@@ -6,8 +6,8 @@ import subprocess
 import pytest
 from tests.fakes.small_cluster import HOSTS, context
 
-from kbpg.backup.drills import soak
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.backup.drills import soak
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.drills.soak import commands, faults
 from kbpg.engine.options import Options
 from kbpg.errors import KbpgError, Refused

@@ -16,8 +16,8 @@ from tests.fakes.small_cluster import HOSTS, context
 from tests.unit.cli.test_json_document import tables
 
 from kbpg.__main__ import run_command_line
-from kbpg.backup.drills.hooks import HOOKS as BACKUP_HOOKS
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.backup.drills.hooks import HOOKS as BACKUP_HOOKS
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.credentials.model import generate_password
 from kbpg.drills import undo
 from kbpg.drills.soak.checks import recovery_window_problems

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from tests.fakes.small_cluster import context
 from tests.fakes.two_sites import write_inventories
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.drills.soak.events import all_events, skipped_events
 from kbpg.drills.soak.schedule import ORDERED_EVENTS, schedule
 from kbpg.inventory.load import load

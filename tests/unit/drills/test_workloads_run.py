@@ -14,7 +14,7 @@ from tests.unit.cli.test_json_document import tables
 from tests.unit.drills.test_workloads import PRIMARY, REPLICA
 
 from kbpg.__main__ import run_command_line
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.drills import undo
 from kbpg.drills.workload import StoredRow
 from kbpg.drills.workloads.catalogue import Job, Selection

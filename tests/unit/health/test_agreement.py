@@ -9,8 +9,9 @@ import pytest
 from tests.fakes import validation_scenario
 from tests.fakes.fake_host import FakeHost
 
-from kbpg.backup.services.archiver import Archiver, ArchiverFact
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.backup.services.archiver import Archiver, ArchiverFact
+from kbpg.capabilities.monitoring.metrics import metrics_from_diagnosis
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.problem import Problem, ProblemKind
 from kbpg.cluster.assessment.verdict import ClusterVerdict
@@ -20,7 +21,6 @@ from kbpg.errors import NotConverged
 from kbpg.health.acceptance.check import CheckOutcome
 from kbpg.health.diagnose import all_checks
 from kbpg.health.status import build_status, status_queries
-from kbpg.monitoring.report.metrics import metrics_from_diagnosis
 from kbpg.resources.rolling import OneNodeAtATime
 from kbpg.services.consensus import consensus_store
 from kbpg.services.haproxy import DirectUsageFact

@@ -4,8 +4,8 @@ import pytest
 from tests.fakes.health_scenario import Scenario
 from tests.fakes.small_cluster import context
 
-from kbpg.cdc.health.diagnosis import CDC_CHECKS
-from kbpg.cdc.services.slots import TIMELINE_KEY, NodeSlots, SlotsFact, SlotState
+from kbpg.capabilities.cdc.diagnosis import CDC_CHECKS
+from kbpg.capabilities.cdc.slots import TIMELINE_KEY, NodeSlots, SlotsFact, SlotState
 from kbpg.health.finding import Severity
 
 MB = 1 << 20

@@ -16,11 +16,11 @@ from psycopg.conninfo import conninfo_to_dict
 from tests.fakes.health_scenario import FOUND, GB, INVENTORY, SYSTEM_ID, Scenario
 from tests.fakes.pki_scenario import DAY, NOW
 
-from kbpg.backup.services.archiver import Archiver, ArchiverFact
-from kbpg.backup.services.backup_state import BackupStateFact
-from kbpg.backup.services.restore_state import COPYING, CUTTING_OVER, Cutover
-from kbpg.backup.services.wal_stream import DataLossWindow, SafeFact
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.backup.services.archiver import Archiver, ArchiverFact
+from kbpg.capabilities.backup.services.backup_state import BackupStateFact
+from kbpg.capabilities.backup.services.restore_state import COPYING, CUTTING_OVER, Cutover
+from kbpg.capabilities.backup.services.wal_stream import DataLossWindow, SafeFact
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.credentials import certificates
 from kbpg.credentials.certificate_store import SubjectAltNames, required_alt_names
 from kbpg.credentials.certificates import CLIENT_USAGE, HOST_USAGES, CertificateRequirements

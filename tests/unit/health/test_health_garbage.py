@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from tests.fakes.health_scenario import Scenario
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.engine.facts import NotKnown
 from kbpg.health import diagnose
 from kbpg.health.check import Check, Observation

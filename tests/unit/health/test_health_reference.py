@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.health import diagnose, reference
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "findings.md"

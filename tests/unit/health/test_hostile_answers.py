@@ -17,7 +17,7 @@ from tests.fakes.validation_scenario import document, scenario
 from tests.unit.report.test_report import Page
 from tests.unit.services.test_passwords_in_use import HOSTS, PROGRAM, four, parse_inventory
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.credentials.file import complete_credentials, parse, render
 from kbpg.engine.journal import parse_journal as read_journal
 from kbpg.errors import CredentialsError

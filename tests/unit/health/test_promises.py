@@ -9,7 +9,7 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.health_scenario import INVENTORY, Scenario, context
 
-from kbpg.backup.services.backup_state import BackupStateFact
+from kbpg.capabilities.backup.services.backup_state import BackupStateFact
 from kbpg.cluster.assessment.promises import Outcome, Promise
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import ClusterVerdict, assess

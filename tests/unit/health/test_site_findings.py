@@ -9,16 +9,16 @@ from tests.fakes.certificates import placeholders
 from tests.fakes.small_cluster import CREDENTIALS
 from tests.fakes.two_sites import write_inventories
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.capabilities.sites.diagnosis import check_inventories, check_pending_changes, check_settings
+from kbpg.capabilities.sites.state import SiteReport, site_fact
+from kbpg.capabilities.sites.status import STATUS
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.health.finding import Severity
 from kbpg.inventory.load import load
 from kbpg.services.membership import find_unlisted_hosts, membership_facts
 from kbpg.services.site_changes import PENDING_STATE, SharedChange
-from kbpg.sites.health.diagnosis import check_inventories, check_pending_changes, check_settings
-from kbpg.sites.health.status import STATUS
-from kbpg.sites.services.state import SiteReport, site_fact
 from kbpg.steps.node import render_patroni_config
 
 

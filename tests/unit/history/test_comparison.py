@@ -2,8 +2,8 @@
 
 import pytest
 
-from kbpg.history.health.comparison import Workload, find_changes
-from kbpg.history.health.timeline import load_over_time
+from kbpg.capabilities.history.comparison import Workload, find_changes
+from kbpg.capabilities.history.timeline import load_over_time
 from kbpg.on_host.history.model import HOUR, LoadPoint, Statement, StatementTotal, TimeRange, Usage
 
 

@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import pytest
 from tests.fakes.history_hosts import new_host, read  # noqa: F401 (a fixture)
 
+from kbpg.capabilities.history import soak as hooks
+from kbpg.capabilities.history.reader import HistoryUnavailable
 from kbpg.errors import KbpgError
-from kbpg.history.drills import hooks
-from kbpg.history.services.reader import HistoryUnavailable
 from kbpg.on_host.history import retention, store
 from kbpg.on_host.history.messages import StatementFilter
 from kbpg.on_host.history.minute import Counters, Minute, Wait

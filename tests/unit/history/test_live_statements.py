@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import pytest
 from tests.unit.advice.conftest import installation, running_server  # noqa: F401 - fixtures
 
-from kbpg.advice.health.statements import read_statements
+from kbpg.capabilities.advice.health.statements import read_statements
+from kbpg.capabilities.history import statements
+from kbpg.capabilities.history.own_statements import is_internal
+from kbpg.capabilities.history.statements import find_live_statement, read_live_statements
 from kbpg.engine.canary import TEST_WRITE_SQL
-from kbpg.history.health import statements
-from kbpg.history.health.own_statements import is_internal
-from kbpg.history.health.statements import find_live_statement, read_live_statements
 from kbpg.hosts.sql import PING
 from kbpg.resources.databases import VECTOR_DISTANCE_QUERY
 

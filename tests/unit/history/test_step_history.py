@@ -7,9 +7,9 @@ import pytest
 from tests.fakes import small_cluster
 from tests.fakes.health_scenario import INVENTORY, Scenario
 
-from kbpg.history.health.status import STATUS
-from kbpg.history.services.collector import CollectorStatusFact, collector_settings
-from kbpg.history.steps import s09_history
+from kbpg.capabilities.history import s09_history
+from kbpg.capabilities.history.collector import CollectorStatusFact, collector_settings
+from kbpg.capabilities.history.status import STATUS
 from kbpg.hosts.host import Output
 from kbpg.inventory.types import METRICS_ROLE
 from kbpg.on_host.history.settings import RecorderStatus

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, strategies
 from tests.fakes.history_hosts import new_host, read  # noqa: F401 (a fixture)
 
-from kbpg.history.health.comparison import Workload, find_changes
-from kbpg.history.health.statements import sum_variants
-from kbpg.history.health.waits import sum_by_blocker, sum_by_statement
+from kbpg.capabilities.history.comparison import Workload, find_changes
+from kbpg.capabilities.history.statements import sum_variants
+from kbpg.capabilities.history.waits import sum_by_blocker, sum_by_statement
 from kbpg.on_host.history.messages import StatementFilter
 from kbpg.on_host.history.minute import Counters, LockWait, Minute, Wait
 from kbpg.on_host.history.model import MINUTE, Blocker, Statement, TimeRange

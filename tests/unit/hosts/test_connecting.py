@@ -13,7 +13,7 @@ import pytest
 from tests.fakes.waiting import HANG_TIMEOUT
 from tests.unit.session.test_session import write_inventory
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.engine.options import Options
 from kbpg.hosts.connect import connect_all
 from kbpg.hosts.settings import NullRecorder

@@ -17,7 +17,7 @@ from tests.fakes.pki_scenario import Store
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, HOSTS
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cluster.patroni_change import NO_TLS_HINT, request_patroni_change
 from kbpg.credentials.certificate_store import certificate_file_name, key_file_name
 from kbpg.engine.context import Context

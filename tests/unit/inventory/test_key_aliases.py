@@ -7,11 +7,11 @@ import json
 import pytest
 from tests.fakes.small_cluster import HOSTS, context
 
-from kbpg.backup.services.pgbackrest import AGENT_SETTINGS_FILE, render_backup_files
+from kbpg.capabilities.backup.services.pgbackrest import AGENT_SETTINGS_FILE, render_backup_files
+from kbpg.capabilities.monitoring.prometheus import render_prometheus_files
 from kbpg.errors import InventoryError
 from kbpg.inventory.load import parse
 from kbpg.inventory.reference import json_schema
-from kbpg.monitoring.services.prometheus import render_prometheus_files
 
 OLD, NEW = "prove_every", "restore_test_every"
 INTERVALS = [("0", 0), ("3600", 3600), ("3d", 3 * 86400)]

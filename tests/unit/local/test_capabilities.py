@@ -14,8 +14,8 @@ from tests.fakes.steps import ALL_STEPS
 from tests.unit.local.test_layers import PACKAGES
 
 import kbpg
-from kbpg.capabilities import CAPABILITIES
-from kbpg.cdc.services.slots import UPGRADE_SLOT_PREFIX
+from kbpg.capabilities.cdc.slots import UPGRADE_SLOT_PREFIX
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.app import CORE_COMMANDS, help_sections
 from kbpg.engine.capability import Capabilities, Capability, HookKind, Hooks
 from kbpg.engine.context import Context
@@ -39,7 +39,7 @@ def test_every_hook_is_declared():
     defined = {
         value
         for module in pkgutil.walk_packages(kbpg.__path__, "kbpg.")
-        if module.name.split(".")[1] in PACKAGES and ".agent" not in module.name
+        if module.name.split(".")[1] == "capabilities"
         for value in hooks_in(module.name)
     }
     assert defined == {location for each in CAPABILITIES.members for location in each.hooks.values()}
@@ -55,7 +55,7 @@ def hooks_in(module):
 
 
 def test_hooks_of_another_kind_are_an_error():
-    mistaken = Capability(hooks={HookKind.INSTALL: "kbpg.backup.cli.hooks:HOOKS"})
+    mistaken = Capability(hooks={HookKind.INSTALL: "kbpg.capabilities.backup.cli.hooks:HOOKS"})
     with pytest.raises(TypeError, match="not an instance of InstallHooks"):
         Capabilities((mistaken,)).hooks(InstallHooks)
 
@@ -76,9 +76,9 @@ def test_cdc_recognizes_the_slots_of_an_upgrade():
 @pytest.mark.external
 def test_the_list_imports_only_declarations():
     script = (
-        "import sys, kbpg.capabilities; print(*(name for name in sys.modules if name.startswith('kbpg.')))"
+        "import sys, kbpg.capabilities.registry; print(*(m for m in sys.modules if m.startswith('kbpg.')))"
     )
     loaded = subprocess.check_output([sys.executable, "-c", script], text=True).split()
-    packages = {f"kbpg.{name}" for name in (*PACKAGES, "engine")}
+    packages = {"kbpg.engine", *(f"kbpg.capabilities.{name}" for name in PACKAGES)}
     declarations = {f"{package}.capability" for package in packages}
-    assert set(loaded) == {"kbpg.capabilities", *packages, *declarations}
+    assert set(loaded) == {"kbpg.capabilities", "kbpg.capabilities.registry", *packages, *declarations}

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.app import help_sections
 
 ROOT = Path(__file__).parents[3]

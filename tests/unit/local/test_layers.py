@@ -131,7 +131,9 @@ def test_a_capability_imports_only_those_before_it():
 
 
 def test_only_the_entry_point_imports_the_list_of_capabilities():
-    assert [module for module in MODULES if "kbpg.capabilities" in imports(module)] == ["kbpg.__main__"]
+    assert [module for module in MODULES if "kbpg.capabilities.registry" in imports(module)] == [
+        "kbpg.__main__"
+    ]
 
 
 def names_a_capability(module):
@@ -142,4 +144,4 @@ def names_a_capability(module):
 
 def test_only_the_list_of_capabilities_names_one():
     core = [module for module, path in MODULES.items() if path.relative_to(SOURCE).parts[0] not in PACKAGES]
-    assert list(filter(names_a_capability, core)) == ["kbpg.capabilities"]
+    assert list(filter(names_a_capability, core)) == ["kbpg.capabilities.registry"]

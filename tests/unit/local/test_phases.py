@@ -11,8 +11,8 @@ import pytest
 from tests.fakes.failpoints import killed_at
 
 from kbpg.__main__ import run_command_line
+from kbpg.capabilities.migration.services.state import UpgradePhase
 from kbpg.errors import HostError
-from kbpg.migration.services.state import UpgradePhase
 from kbpg.phases import FAILPOINT_VARIABLE, Progress, RecordedProgress, failpoint_enabled, list_failpoints
 
 

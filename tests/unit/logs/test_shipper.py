@@ -14,7 +14,7 @@ import pytest
 from tests.fakes.syslog_certificates import create_certificates
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.log_shipping.services.shipper import shipper_zip
+from kbpg.capabilities.log_shipping.shipper import shipper_zip
 from kbpg.on_host.log_parsing.lines import EPOCH
 from kbpg.on_host.log_shipping import syslog
 from kbpg.on_host.log_shipping.follower import Follower

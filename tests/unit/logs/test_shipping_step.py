@@ -8,12 +8,12 @@ import pytest
 from tests.fakes.small_cluster import context, knowing
 from tests.fakes.syslog_certificates import create_certificates
 
+from kbpg.capabilities.log_shipping import diagnosis
+from kbpg.capabilities.log_shipping.s10_logs import stages
+from kbpg.capabilities.log_shipping.shipper import DeliveryFact
+from kbpg.capabilities.log_shipping.status import verify_shipping
 from kbpg.errors import InventoryError
 from kbpg.hosts.host import Output
-from kbpg.log_shipping.health import diagnosis
-from kbpg.log_shipping.health.status import verify_shipping
-from kbpg.log_shipping.services.shipper import DeliveryFact
-from kbpg.log_shipping.steps.s10_logs import stages
 from kbpg.services.machine import DockerDaemon, SystemFact
 
 pytestmark = pytest.mark.external

@@ -3,8 +3,8 @@
 import pytest
 from tests.fakes.fake_host import FakeHost
 
+from kbpg.capabilities.maintenance.host_updates import runs_controller
 from kbpg.hosts.host import Output
-from kbpg.maintenance.services.host_updates import runs_controller
 
 
 def machine(kernel):

@@ -13,18 +13,18 @@ from tests.fakes.small_cluster import HOSTS
 from tests.fakes.steps import use_steps
 
 from kbpg.__main__ import run_command_line
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.maintenance import cli_run as run
+from kbpg.capabilities.maintenance import cli_status as status
+from kbpg.capabilities.maintenance import due, readiness, s11_maintenance, tasks, window_run
+from kbpg.capabilities.maintenance.diagnosis import MAINTENANCE_CHECKS
+from kbpg.capabilities.maintenance.state import MAINTENANCE_STATE
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.credentials import certificate_store, file
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.lock import LockTaken
 from kbpg.engine.options import Options
 from kbpg.errors import HostError
 from kbpg.hosts.host import Output
-from kbpg.maintenance.cli import readiness, run, status, tasks, window_run
-from kbpg.maintenance.health.diagnosis import MAINTENANCE_CHECKS
-from kbpg.maintenance.operations import due
-from kbpg.maintenance.services.state import MAINTENANCE_STATE
-from kbpg.maintenance.steps import s11_maintenance
 from kbpg.operations.image_update import ImageUpdate, Outcome
 from kbpg.records.image_updates import ImageUpdates
 from kbpg.session import read_context

@@ -4,11 +4,11 @@ import pytest
 from tests.fakes.failpoints import every_phase
 from tests.fakes.simulation import Simulation
 
+from kbpg.capabilities.migration.operations import importing
+from kbpg.capabilities.migration.operations.importing import Importer, Source
+from kbpg.capabilities.migration.services import agent
+from kbpg.capabilities.migration.services.state import Import, ImportPhase, find_import, read_state_files
 from kbpg.errors import Refused
-from kbpg.migration.operations import importing
-from kbpg.migration.operations.importing import Importer, Source
-from kbpg.migration.services import agent
-from kbpg.migration.services.state import Import, ImportPhase, find_import, read_state_files
 from kbpg.on_host.migration.messages import Verified
 from kbpg.services.agent_client import AgentFailed
 

@@ -6,10 +6,10 @@ from dataclasses import asdict, replace
 import pytest
 from tests.fakes.health_scenario import Scenario
 
-from kbpg.cdc.services.slots import NodeSlots, SlotsFact, SlotState
-from kbpg.migration.health.diagnosis import MIGRATION_CHECKS
-from kbpg.migration.services.progress import ImportProgress, ImportProgressFact
-from kbpg.migration.services.state import (
+from kbpg.capabilities.cdc.slots import NodeSlots, SlotsFact, SlotState
+from kbpg.capabilities.migration.health.diagnosis import MIGRATION_CHECKS
+from kbpg.capabilities.migration.services.progress import ImportProgress, ImportProgressFact
+from kbpg.capabilities.migration.services.state import (
     COPYING,
     CUTTING_OVER,
     FINISHING,

@@ -6,9 +6,9 @@ import sys
 import pytest
 from tests.fakes.local_agent import LocalHost
 
+from kbpg.capabilities.migration.cli.importing import parse_source
+from kbpg.capabilities.migration.services.agent import _program, password_file
 from kbpg.errors import UsageError
-from kbpg.migration.cli.importing import parse_source
-from kbpg.migration.services.agent import _program, password_file
 from kbpg.on_host.migration.commands import HANDLERS
 from kbpg.on_host.migration.messages import IsOpen, MigrationRequest
 from kbpg.secret import Secret

@@ -8,14 +8,14 @@ from tests.fakes.site_upgrade_simulation import SiteUpgradeSimulation
 from tests.fakes.upgrade_simulation import UpgradeSimulation
 from tests.unit.migration.test_upgrade_failpoints import FINISH, FORCED_UNDO, IN_PLACE, LIVE, assert_united
 
+from kbpg.capabilities.migration.operations import recovery, routes
+from kbpg.capabilities.migration.services import agent
+from kbpg.capabilities.migration.services.state import UpgradePhase, read_state_files, serving_context
+from kbpg.capabilities.sites import promotion
+from kbpg.capabilities.sites.cluster import SiteCluster
 from kbpg.errors import Refused
-from kbpg.migration.operations import recovery, routes
-from kbpg.migration.services import agent
-from kbpg.migration.services.state import UpgradePhase, read_state_files, serving_context
 from kbpg.on_host.migration.messages import OpenCluster
 from kbpg.operations.hooks import plan_recovery
-from kbpg.sites.operations import promotion
-from kbpg.sites.operations.cluster import SiteCluster
 
 pytestmark = pytest.mark.usefixtures("clock")
 PREPARE = "prepare --to 17"

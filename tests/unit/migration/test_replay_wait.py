@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from kbpg.capabilities.migration.operations import upgrade
 from kbpg.errors import NotConverged
-from kbpg.migration.operations import upgrade
 from kbpg.wait import Poll
 
 BACKLOG = 7200

@@ -4,9 +4,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from kbpg.capabilities.migration.operations import cutover
+from kbpg.capabilities.migration.services.state import CUTTING_OVER, RUNNING, Side, Upgrade
 from kbpg.errors import HostError, Refused
-from kbpg.migration.operations import cutover
-from kbpg.migration.services.state import CUTTING_OVER, RUNNING, Side, Upgrade
 from kbpg.phases import RecordedProgress
 from kbpg.resources.wal_position import WalPosition
 

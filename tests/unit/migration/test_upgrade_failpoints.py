@@ -7,10 +7,10 @@ import pytest
 from tests.fakes.failpoints import every_phase
 from tests.fakes.upgrade_simulation import UpgradeSimulation
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.migration.services.state import UpgradePhase
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
-from kbpg.migration.services.state import UpgradePhase
 from kbpg.services.state_file import UPGRADE_STATE
 
 LIVE = "--to 17"

@@ -21,11 +21,11 @@ from tests.unit.migration.test_upgrade_failpoints import (
     at_each_phase,
 )
 
+from kbpg.capabilities.migration.operations.settings import inventory_edit
+from kbpg.capabilities.migration.operations.upgrade import plan_upgrade
+from kbpg.capabilities.migration.services.state import Side, UpgradePhase, find_upgrade, read_state_files
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.inventory.load import load
-from kbpg.migration.operations.settings import inventory_edit
-from kbpg.migration.operations.upgrade import plan_upgrade
-from kbpg.migration.services.state import Side, UpgradePhase, find_upgrade, read_state_files
 
 pytestmark = pytest.mark.usefixtures("clock")
 STANDBY_HOSTS = {"far-1", "far-2", "far-3", "far-px"}
@@ -175,7 +175,9 @@ def test_a_site_without_its_peer_ignores_the_state_of_that_ones_upgrade(sites):
 
 
 def test_the_check_announces_each_gap_with_an_estimate(sites, monkeypatch, capsys):
-    monkeypatch.setattr("kbpg.migration.operations.upgrade.read_data_size", lambda *_: 30_000 << 20)
+    monkeypatch.setattr(
+        "kbpg.capabilities.migration.operations.upgrade.read_data_size", lambda *_: 30_000 << 20
+    )
     assert sites.upgrade("check --to 17 --json") == 0
     (note,) = json.loads(capsys.readouterr().out)["obstacles"]
     assert note["problem"].endswith("30,000 MB are cloned at 50 MB/s")

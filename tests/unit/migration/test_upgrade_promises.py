@@ -6,7 +6,7 @@ import pytest
 from tests.fakes.small_cluster import context
 from tests.fakes.upgrade_simulation import UpgradeSimulation
 
-from kbpg.backup.services.backup_state import BackupStateFact
+from kbpg.capabilities.backup.services.backup_state import BackupStateFact
 from kbpg.errors import Refused
 from kbpg.on_host.backup.verdict import BACKUPS, Verdict
 

@@ -8,14 +8,11 @@ import pytest
 import yaml
 from tests.fakes.small_cluster import context, knowing
 
-from kbpg.engine.facts import Facts, FactStore
-from kbpg.errors import Refused
-from kbpg.hosts.host import Output
-from kbpg.migration.health.status import STATUS
-from kbpg.migration.operations.check import minor_release_obstacles
-from kbpg.migration.operations.nodes import new_dynamic_config
-from kbpg.migration.operations.settings import base_image_for
-from kbpg.migration.services.state import (
+from kbpg.capabilities.migration.health.status import STATUS
+from kbpg.capabilities.migration.operations.check import minor_release_obstacles
+from kbpg.capabilities.migration.operations.nodes import new_dynamic_config
+from kbpg.capabilities.migration.operations.settings import base_image_for
+from kbpg.capabilities.migration.services.state import (
     CUTTING_OVER,
     RUNNING,
     Side,
@@ -25,6 +22,9 @@ from kbpg.migration.services.state import (
     serving_context,
     side_context,
 )
+from kbpg.engine.facts import Facts, FactStore
+from kbpg.errors import Refused
+from kbpg.hosts.host import Output
 from kbpg.on_host.migration.obstacles import extension_versions
 from kbpg.services.files import FileState
 from kbpg.services.state_file import UPGRADE_STATE

@@ -4,8 +4,8 @@ import pytest
 from tests.fakes.agent_host import SIZE, segment
 from tests.fakes.small_cluster import runtime
 
-from kbpg.backup.operations import restore_copy
-from kbpg.backup.services.job_progress import JobProgress
+from kbpg.capabilities.backup.operations import restore_copy
+from kbpg.capabilities.backup.services.job_progress import JobProgress
 from kbpg.errors import NotConverged
 
 

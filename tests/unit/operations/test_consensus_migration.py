@@ -11,7 +11,7 @@ from tests.fakes.fake_docker import docker, image, shell, with_docker
 from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.small_cluster import DATABASES, context
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli import consensus_migration as command
 from kbpg.cli.apply_run import ApplyRequest, ApplyRun
 from kbpg.cli.console import Console

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from tests.fakes.small_cluster import DATABASES, context
 
-from kbpg.backup.services.restore_state import Cutover, cutovers_by_host, find_unfinished_restore
+from kbpg.capabilities.backup.services.restore_state import Cutover, cutovers_by_host, find_unfinished_restore
 from kbpg.errors import Refused
 from kbpg.services.state_file import StateFile
 

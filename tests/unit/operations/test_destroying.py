@@ -16,7 +16,7 @@ from tests.fakes.small_cluster import DATABASES, PROXIES, context
 from tests.fakes.waiting import HANG_TIMEOUT
 from tests.unit.operations.test_ownership import container
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli import destroy as command
 from kbpg.cli.console import Console
 from kbpg.engine.gather import make_cluster_runtime

@@ -9,14 +9,14 @@ import pytest
 from tests.fakes.small_cluster import context
 from tests.fakes.two_sites import write_inventories
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.capabilities.sites.operation_hooks import identify
+from kbpg.capabilities.sites.state import SiteReport
 from kbpg.cli import destroy as command
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
 from kbpg.inventory.load import load
 from kbpg.operations.uninstall import RemovalOptions
-from kbpg.sites.operations.hooks import identify
-from kbpg.sites.services.state import SiteReport
 
 SOURCE = SiteReport(writable=True)
 STANDBY = SiteReport(standby=True, peer_writable=True)

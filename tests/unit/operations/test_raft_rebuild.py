@@ -16,7 +16,7 @@ from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli import consensus as raft_commands
 from kbpg.cli.console import to_plain_text
 from kbpg.engine.context import SiblingCluster

@@ -11,8 +11,8 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, PROXIES, context
 
-from kbpg.backup.services.pgbackrest import SecretsFact, render_backup_files
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.backup.services.pgbackrest import SecretsFact, render_backup_files
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.credentials import scram
 from kbpg.credentials.file import parse, render
 from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets, generate

@@ -14,7 +14,7 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context, looking
 from tests.fakes.steps import ALL_STEPS
 
-from kbpg.backup.operations import reinit as from_backup
+from kbpg.capabilities.backup.operations import reinit as from_backup
 from kbpg.cluster.patroni_change import PatroniRefused
 from kbpg.cluster.replicas import ReplicaInspector
 from kbpg.engine.facts import NotKnown

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from tests.fakes.small_cluster import DATABASES, context
 
-from kbpg.backup.operations import repository_repair
+from kbpg.capabilities.backup.operations import repository_repair
 from kbpg.errors import HostError, Refused
 from kbpg.on_host.backup.messages import LostInfoFile
 

@@ -7,14 +7,14 @@ from tests.fakes.agent_replies import COMMIT, PLANNED, RESTORED
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context
 
-from kbpg.backup.cli.recovery_target import parse_target
-from kbpg.backup.operations import (
+from kbpg.capabilities.backup.cli.recovery_target import parse_target
+from kbpg.capabilities.backup.operations import (
     restore_copy,
 )
-from kbpg.backup.operations.restore_copy import CopyRequest, is_reusable
-from kbpg.backup.operations.restore_placement import DiskSpace
-from kbpg.backup.services import agent
-from kbpg.backup.services.restore_state import COPY, COPYING, Cutover
+from kbpg.capabilities.backup.operations.restore_copy import CopyRequest, is_reusable
+from kbpg.capabilities.backup.operations.restore_placement import DiskSpace
+from kbpg.capabilities.backup.services import agent
+from kbpg.capabilities.backup.services.restore_state import COPY, COPYING, Cutover
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.errors import HostError, Refused
 from kbpg.on_host.backup.messages import ExistingCopy, JobState, RestoreCopy, RestoreGoal, Selection

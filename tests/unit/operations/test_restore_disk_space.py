@@ -6,7 +6,7 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context, looking
 
-from kbpg.backup.operations.restore_placement import (
+from kbpg.capabilities.backup.operations.restore_placement import (
     CopyPlacement,
     DiskSpace,
     find_copy_placement,

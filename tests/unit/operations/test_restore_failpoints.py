@@ -5,11 +5,11 @@ from tests.fakes.agent_host import STAMP
 from tests.fakes.failpoints import every_phase
 from tests.fakes.restore_simulation import RestoreSimulation
 
-from kbpg.backup.operations import restore, restore_copy
-from kbpg.backup.operations.restore_copy import CopyRequest
-from kbpg.backup.operations.restore_resume import resolve_interrupted_restore
-from kbpg.backup.operations.restore_undo import prepare_undo
-from kbpg.backup.services.restore_state import RestorePhase
+from kbpg.capabilities.backup.operations import restore, restore_copy
+from kbpg.capabilities.backup.operations.restore_copy import CopyRequest
+from kbpg.capabilities.backup.operations.restore_resume import resolve_interrupted_restore
+from kbpg.capabilities.backup.operations.restore_undo import prepare_undo
+from kbpg.capabilities.backup.services.restore_state import RestorePhase
 from kbpg.on_host.backup.planner import Target
 from kbpg.services.state_file import RESTORE_STATE
 

@@ -6,7 +6,7 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context
 
-from kbpg.backup.operations import restore_replicas
+from kbpg.capabilities.backup.operations import restore_replicas
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.errors import NotConverged

@@ -14,7 +14,7 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.restore_modules import patch_restore
 from tests.fakes.small_cluster import context, looking
 
-from kbpg.backup.operations import (
+from kbpg.capabilities.backup.operations import (
     restore,
     restore_copy,
     restore_finish,
@@ -23,7 +23,14 @@ from kbpg.backup.operations import (
     restore_stop,
     restore_undo,
 )
-from kbpg.backup.services.restore_state import COPY, COPYING, CUTTING_OVER, SERVING, Cutover, restore_progress
+from kbpg.capabilities.backup.services.restore_state import (
+    COPY,
+    COPYING,
+    CUTTING_OVER,
+    SERVING,
+    Cutover,
+    restore_progress,
+)
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output

@@ -8,11 +8,11 @@ from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.small_cluster import context
 from tests.fakes.two_sites import TwoSites
 
+from kbpg.capabilities.sites import rejoin, switchover
+from kbpg.capabilities.sites.rejoin import SiteRejoinPhase
+from kbpg.capabilities.sites.switchover import SiteSwitchoverPhase
 from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.errors import NotConverged, Refused
-from kbpg.sites.operations import rejoin, switchover
-from kbpg.sites.operations.rejoin import SiteRejoinPhase
-from kbpg.sites.operations.switchover import SiteSwitchoverPhase
 
 
 @pytest.fixture

@@ -4,9 +4,9 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from kbpg.capabilities.sites import replay
 from kbpg.errors import HostError
 from kbpg.on_host.backup.messages import ArchiveComparison
-from kbpg.sites.operations import replay
 
 SEGMENT = "000000010000000000000007"
 

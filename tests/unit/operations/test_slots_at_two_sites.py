@@ -5,15 +5,15 @@ from unittest.mock import MagicMock
 import pytest
 from tests.fakes.small_cluster import context, knowing
 
-from kbpg.capabilities import CAPABILITIES
-from kbpg.cdc.cluster import site_change
-from kbpg.cdc.cluster.slots import ClusterSlots
-from kbpg.cdc.resources.slots import ManagedSlot, StandbySlots
-from kbpg.cdc.services.slots import NodeSlots, PermanentSlot, SlotState, lost_slots_config
+from kbpg.capabilities.cdc import site_change
+from kbpg.capabilities.cdc.slot_operations import ClusterSlots
+from kbpg.capabilities.cdc.slot_resources import ManagedSlot, StandbySlots
+from kbpg.capabilities.cdc.slots import NodeSlots, PermanentSlot, SlotState, lost_slots_config
+from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.capabilities.sites.cli_switchover import _confirm_slot_loss
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
 from kbpg.services.patroni import ConfigFact, NodeFact
-from kbpg.sites.cli.switchover import _confirm_slot_loss
 
 CONTEXT = context("databases: [{name: keybuzz, slots: [{name: orders}]}]\n")
 ORDERS = ManagedSlot(CONTEXT, "keybuzz", CONTEXT.inventory.databases[0].slots[0])

@@ -13,8 +13,8 @@ from tests.fakes.waiting import HANG_TIMEOUT
 from tests.unit.cli.test_status_screen import GONE
 from tests.unit.report.test_report_browser import PHONE, pytestmark  # noqa: F401 - it marks these tests too
 
-from kbpg.history.health.events import Event, EventKind
-from kbpg.history.report import load_page
+from kbpg.capabilities.history import load_page
+from kbpg.capabilities.history.events import Event, EventKind
 from kbpg.report.http_server import serve_page
 from kbpg.report.page_sections import PageSection
 from kbpg.report.status import render_html

@@ -9,11 +9,11 @@ from datetime import UTC, datetime, timedelta
 from tests.fakes.health_scenario import Scenario
 from tests.unit.health.test_health_findings import DAY, NOW, shows, waiting
 
-from kbpg.backup.services.backup_state import BackupStateFact
+from kbpg.capabilities.backup.services.backup_state import BackupStateFact
+from kbpg.capabilities.monitoring.metrics import Metric, metrics_from_diagnosis, render_metrics
 from kbpg.drills.measurements import DrillMeasurement
 from kbpg.health.diagnose import run_checks
 from kbpg.inventory.monitoring import Monitoring
-from kbpg.monitoring.report.metrics import Metric, metrics_from_diagnosis, render_metrics
 
 SAMPLE = re.compile(r'(\w+)(?:\{((?:\w+="(?:[^"\\\n]|\\[\\"n])*",?)*)\})? (\S+)')
 

@@ -7,6 +7,7 @@ import yaml
 from tests.fakes.small_cluster import DATABASES, PROXIES, context, knowing, step
 from tests.fakes.steps import ALL_STEPS
 
+from kbpg.capabilities.sites.new_roles import roles_without_rules
 from kbpg.cli.output import format_plan, plan_to_json
 from kbpg.engine.compare import Report, ResourceOutcome, compare
 from kbpg.engine.model import CLUSTER, Placed
@@ -21,7 +22,6 @@ from kbpg.services.files import FileState
 from kbpg.services.locked_roles import find_roles_with_rules, rule_file_facts, with_locked_roles
 from kbpg.services.patroni import NodeFact
 from kbpg.services.templates import render
-from kbpg.sites.cli.new_roles import roles_without_rules
 from kbpg.steps.node import render_patroni_config
 from kbpg.steps.partial_run import access_check_steps, limit_check_steps
 from kbpg.steps.s05_pgvector import role_stages

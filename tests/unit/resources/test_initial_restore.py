@@ -8,7 +8,7 @@ from tests.fakes.agent_replies import PLANNED, RESTORED
 from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.small_cluster import context, knowing, runtime
 
-from kbpg.backup.resources.initial_restore import (
+from kbpg.capabilities.backup.resources.initial_restore import (
     InitialData,
     NoInterruptedRestore,
     RestoredData,

@@ -3,7 +3,7 @@
 import pytest
 from tests.fakes.small_cluster import DATABASES, context
 
-from kbpg.backup.resources.version import (
+from kbpg.capabilities.backup.resources.version import (
     NODE_VERSION,
     SERVICE_VERSION,
     InstallableVersion,

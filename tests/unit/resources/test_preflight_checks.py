@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from tests.fakes.certificates import placeholders
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.credentials.model import generate
 from kbpg.engine.compare import compare
 from kbpg.engine.context import Context

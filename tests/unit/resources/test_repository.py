@@ -11,17 +11,17 @@ from pathlib import Path
 import pytest
 from tests.fakes.small_cluster import context
 
-from kbpg.backup.resources.repository import (
+from kbpg.capabilities.backup.resources.repository import (
     HEADER_BYTES,
     PLAINTEXT_HEADER,
     ReadableBackups,
     StanzasFact,
     is_readable_with_key,
 )
-from kbpg.backup.services.backup_state import BackupState, BackupStateFact
-from kbpg.backup.services.pgbackrest import SecretsFact
-from kbpg.backup.steps.backup_key import SameBackupKey
-from kbpg.backup.steps.s07_backup import stages
+from kbpg.capabilities.backup.services.backup_state import BackupState, BackupStateFact
+from kbpg.capabilities.backup.services.pgbackrest import SecretsFact
+from kbpg.capabilities.backup.steps.backup_key import SameBackupKey
+from kbpg.capabilities.backup.steps.s07_backup import stages
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import Change
 from kbpg.hosts.host import Output

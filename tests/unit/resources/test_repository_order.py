@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from tests.fakes.small_cluster import context
 
-from kbpg.backup.resources.repository_order import LaggingRepositoriesStay, Uploads, UploadsFact
-from kbpg.backup.services.pgbackrest import CONFIG_FILE, render_backup_files
+from kbpg.capabilities.backup.resources.repository_order import LaggingRepositoriesStay, Uploads, UploadsFact
+from kbpg.capabilities.backup.services.pgbackrest import CONFIG_FILE, render_backup_files
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import CLUSTER
 from kbpg.hosts.host import Output

@@ -13,7 +13,7 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, HOSTS, knowing, runtime
 from tests.fakes.steps import ALL_STEPS
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli import output
 from kbpg.cli.output import plan_to_json
 from kbpg.credentials import scram

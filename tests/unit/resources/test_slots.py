@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 from tests.fakes.small_cluster import context, runtime
 
-from kbpg.cdc.cluster import slots as cluster
-from kbpg.cdc.cluster.slots import ClusterSlots
-from kbpg.cdc.resources import slots as resource
-from kbpg.cdc.services.slots import NodeSlots, SlotState, lost_slots_config, permanent_slots
+from kbpg.capabilities.cdc import slot_operations as cluster
+from kbpg.capabilities.cdc import slot_resources as resource
+from kbpg.capabilities.cdc.slot_operations import ClusterSlots
+from kbpg.capabilities.cdc.slots import NodeSlots, SlotState, lost_slots_config, permanent_slots
 from kbpg.errors import Refused
 
 CONTEXT = context("databases: [{name: keybuzz, slots: [{name: orders}]}]\n")

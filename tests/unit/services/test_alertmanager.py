@@ -10,9 +10,9 @@ import pytest
 import yaml
 from tests.fakes.small_cluster import HOSTS, context
 
+from kbpg.capabilities.monitoring.alertmanager import mask_secrets, render_alertmanager_config
 from kbpg.errors import UsageError
 from kbpg.inventory.load import parse
-from kbpg.monitoring.services.alertmanager import mask_secrets, render_alertmanager_config
 
 FILE = """\
 # who is woken

@@ -5,11 +5,11 @@ import yaml
 from tests.fakes.small_cluster import context
 from tests.fakes.two_sites import write_inventories
 
+from kbpg.capabilities.monitoring import heartbeat
+from kbpg.capabilities.monitoring.alertmanager import render_alertmanager_config
+from kbpg.capabilities.monitoring.prometheus import render_prometheus_files
 from kbpg.errors import InventoryError, UsageError
 from kbpg.inventory.load import load
-from kbpg.monitoring.services import heartbeat
-from kbpg.monitoring.services.alertmanager import render_alertmanager_config
-from kbpg.monitoring.services.prometheus import render_prometheus_files
 
 
 def monitored(receivers, url_file="url"):

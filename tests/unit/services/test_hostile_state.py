@@ -12,10 +12,10 @@ from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.small_cluster import context, knowing
 from tests.unit.cli.test_outdated_files import read_file
 
-from kbpg.backup.services.restore_state import Cutover, DamagedRestoreState, cutovers_by_host
+from kbpg.capabilities.backup.services.restore_state import Cutover, DamagedRestoreState, cutovers_by_host
+from kbpg.capabilities.migration.services.state import Import, Side, Upgrade, find_import, find_upgrade
 from kbpg.cli.host_removal import _name_unlisted_hosts
 from kbpg.errors import Refused
-from kbpg.migration.services.state import Import, Side, Upgrade, find_import, find_upgrade
 from kbpg.operations.recover.key_files import recover_certificates
 from kbpg.records import applied
 from kbpg.records.snapshot import all_values, take_snapshot

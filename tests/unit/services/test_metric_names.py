@@ -9,10 +9,10 @@ from pathlib import Path
 
 from tests.fakes.health_scenario import Scenario
 
+from kbpg.capabilities.monitoring.alerts import alert_rules
+from kbpg.capabilities.monitoring.dashboards import render_dashboards
+from kbpg.capabilities.monitoring.metrics import metrics_from_diagnosis
 from kbpg.health.diagnose import run_checks
-from kbpg.monitoring.report.metrics import metrics_from_diagnosis
-from kbpg.monitoring.services.alerts import alert_rules
-from kbpg.monitoring.services.dashboards import render_dashboards
 
 RECORDED = Path(__file__).parent / "recorded" / "metrics.txt"
 NO_METRICS = re.compile(

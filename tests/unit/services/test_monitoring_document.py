@@ -8,8 +8,8 @@ from pathlib import Path
 import yaml
 from tests.fakes.small_cluster import context
 
-from kbpg.monitoring.services.alertmanager import render_alertmanager_config
-from kbpg.monitoring.services.alerts import CRITICAL, INHIBITIONS, alert_rules
+from kbpg.capabilities.monitoring.alertmanager import render_alertmanager_config
+from kbpg.capabilities.monitoring.alerts import CRITICAL, INHIBITIONS, alert_rules
 
 TEXT = (Path(__file__).parents[3] / "docs" / "monitoring.md").read_text(encoding="utf-8")
 

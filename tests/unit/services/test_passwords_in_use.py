@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from kbpg.backup.services.pgbackrest import SecretsFact
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.backup.services.pgbackrest import SecretsFact
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.credentials.file import ParsedCredentialsFile, parse
 from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets
 from kbpg.engine.facts import NotKnown

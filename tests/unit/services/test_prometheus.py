@@ -9,9 +9,9 @@ import pytest
 import yaml
 from tests.fakes.small_cluster import context
 
-from kbpg.monitoring.services.alerts import alert_rules
-from kbpg.monitoring.services.prometheus import render_prometheus_files
-from kbpg.monitoring.services.scrape_targets import list_scrape_targets
+from kbpg.capabilities.monitoring.alerts import alert_rules
+from kbpg.capabilities.monitoring.prometheus import render_prometheus_files
+from kbpg.capabilities.monitoring.scrape_targets import list_scrape_targets
 
 
 def configuration(settings: str = "", **more: str) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from types import ModuleType
 
 import pytest
 
-from kbpg.backup.services.wal_stream import DataLossWindow
+from kbpg.capabilities.backup.services.wal_stream import DataLossWindow
 from kbpg.services.templates import templates_directory
 
 CLUSTER = "7711359422993199136"

@@ -22,15 +22,15 @@ from tests.fakes.troubled_cluster import (
 from tests.unit.cli.conftest import CREDENTIALS, DATABASES, PASSWORD, PROXIES
 
 from kbpg import needs
-from kbpg.backup.services.restore_state import Cutover
+from kbpg.capabilities.backup.services.restore_state import Cutover
+from kbpg.capabilities.migration.services import state as upgrade_state
+from kbpg.capabilities.sites.state import SiteReport
 from kbpg.credentials import ca_replacement
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.errors import HostError
 from kbpg.inventory.load import load
-from kbpg.migration.services import state as upgrade_state
 from kbpg.needs import Access, Situation
 from kbpg.services.consensus_record import ConsensusRecord
-from kbpg.sites.services.state import SiteReport
 
 pytestmark = pytest.mark.slow
 
@@ -222,7 +222,9 @@ def cluster(tmp_path, monkeypatch, capsys):
             raise HostError(change.to, "does not accept writes")
         fake.remove_state("restore.json")
 
-    monkeypatch.setattr("kbpg.backup.operations.restore_resume._finish_or_roll_back", finish_restore)
+    monkeypatch.setattr(
+        "kbpg.capabilities.backup.operations.restore_resume._finish_or_roll_back", finish_restore
+    )
     return fake
 
 

@@ -8,9 +8,9 @@ from tests.fakes.troubled_cluster import PKI
 from tests.unit.session import test_dead_ends as situations
 from tests.unit.session.test_dead_ends import cluster  # noqa: F401 (fixture)
 
-from kbpg.backup.services.pgbackrest import SecretsFact
-from kbpg.backup.steps.backup_key import SameBackupKey
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.backup.services.pgbackrest import SecretsFact
+from kbpg.capabilities.backup.steps.backup_key import SameBackupKey
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.diagnose import REPAIR_NEEDS, require_safe_action
 from kbpg.engine.context import Scope
 from kbpg.engine.facts import Facts, FactStore, NotKnown

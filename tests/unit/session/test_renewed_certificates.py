@@ -10,7 +10,7 @@ from tests.fakes.fake_host import FakeFile
 from tests.fakes.pki_scenario import DAY, Store
 from tests.fakes.small_cluster import HOSTS
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.plan import PLAN_NEEDS
 from kbpg.credentials import certificates
 from kbpg.credentials.certificate_store import load

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.plan import PLAN_NEEDS
 from kbpg.credentials import certificate_store
 from kbpg.credentials.certificate_store import StoredCertificates, write

@@ -17,17 +17,17 @@ from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.restore_modules import patch_restore
 from tests.fakes.small_cluster import HOSTS
 
-from kbpg.backup.cli.restore import RESTORE_NEEDS
-from kbpg.backup.operations import (
+from kbpg.capabilities.backup.cli.restore import RESTORE_NEEDS
+from kbpg.capabilities.backup.operations import (
     restore,
 )
-from kbpg.backup.services.restore_state import (
+from kbpg.capabilities.backup.services.restore_state import (
     COPYING,
     SERVING,
     Cutover,
     find_unfinished_restore,
 )
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.access import ISSUE_NEEDS
 from kbpg.cli.install import STEP_NEEDS
 from kbpg.drills import host_faults, undo

@@ -7,7 +7,7 @@ import tarfile
 
 import pytest
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.model import generate
 from kbpg.engine.context import Context

@@ -12,7 +12,7 @@ from tests.fakes.certificates import placeholders
 from tests.fakes.fake_docker import SYSTEM
 from tests.fakes.fake_host import FakeHost
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.credentials.model import generate
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore

@@ -5,7 +5,7 @@ import json
 import pytest
 from tests.fakes.small_cluster import context
 
-from kbpg.backup.services.pgbackrest import AGENT_SETTINGS_FILE, render_backup_files
+from kbpg.capabilities.backup.services.pgbackrest import AGENT_SETTINGS_FILE, render_backup_files
 from kbpg.resources.firewall import port_rules
 
 

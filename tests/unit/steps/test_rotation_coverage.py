@@ -7,7 +7,7 @@ import pytest
 from tests.fakes.health_scenario import INVENTORY
 from tests.fakes.steps import ALL_STEPS
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.model import ExtraSecrets, generate
 from kbpg.engine.context import Context

@@ -12,7 +12,7 @@ from tests.fakes.pki_scenario import DAY, NOW
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, HOSTS, PROXIES
 from tests.fakes.steps import ALL_STEPS
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.credentials.certificate_store import Pki, require_saved_to_disk
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.engine.context import Context

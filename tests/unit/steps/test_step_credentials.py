@@ -11,7 +11,7 @@ from tests.fakes.fake_host import FakeDirectory, FakeFile, FakeHost
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, HOSTS, PROXIES
 from tests.fakes.steps import ALL_STEPS
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.credentials import file
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets, generate

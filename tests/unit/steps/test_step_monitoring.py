@@ -15,6 +15,8 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import CREDENTIALS, HOSTS
 from tests.fakes.small_cluster import context as plain
 
+from kbpg.capabilities.monitoring import exporter_containers, s08_monitoring
+from kbpg.capabilities.monitoring.exporter_containers import SESSION_OPTIONS, MetricsFact
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Placed, Stage, Status, Step
@@ -22,8 +24,6 @@ from kbpg.engine.run import Run
 from kbpg.hosts.host import Output
 from kbpg.inventory.load import parse
 from kbpg.inventory.types import METRICS_ROLE
-from kbpg.monitoring.steps import exporter_containers, s08_monitoring
-from kbpg.monitoring.steps.exporter_containers import SESSION_OPTIONS, MetricsFact
 from kbpg.secret import Secret
 from kbpg.services.machine import SystemFact
 from kbpg.services.postgres import max_connections

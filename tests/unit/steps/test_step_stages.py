@@ -18,9 +18,9 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.health_scenario import DEBIAN
 from tests.fakes.steps import ALL_STEPS
 
-from kbpg.backup.services import pgbackrest
-from kbpg.backup.steps import s07_backup
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.backup.services import pgbackrest
+from kbpg.capabilities.backup.steps import s07_backup
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli import output
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context

@@ -5,10 +5,10 @@ from __future__ import annotations
 from tests.fakes.small_cluster import context
 from tests.fakes.steps import ALL_STEPS
 
-from kbpg.backup.resources.initial_restore import InitialData
-from kbpg.backup.steps.restored import roles_step
-from kbpg.backup.steps.s07_backup import steps_with_initial_data
-from kbpg.capabilities import CAPABILITIES
+from kbpg.capabilities.backup.resources.initial_restore import InitialData
+from kbpg.capabilities.backup.steps.restored import roles_step
+from kbpg.capabilities.backup.steps.s07_backup import steps_with_initial_data
+from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.install import _all_steps
 from kbpg.engine.facts import SqlFact
 from kbpg.engine.options import Options

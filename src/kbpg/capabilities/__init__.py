@@ -1,0 +1,1 @@
+"""Optional features. Each has its commands, step and health checks in one package."""

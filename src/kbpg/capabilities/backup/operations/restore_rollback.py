@@ -1,0 +1,166 @@
+"""Return to the original data when a cutover fails, as long as the copy has never been the primary."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from kbpg.capabilities.backup.operations.restore_copy import (
+    discard_copy,
+)
+from kbpg.capabilities.backup.operations.restore_placement import (
+    run_agent_with_patroni_stopped,
+)
+from kbpg.capabilities.backup.operations.restore_stop import (
+    stop_patroni,
+    stop_postgres,
+)
+from kbpg.capabilities.backup.services.agent import call_agent
+from kbpg.capabilities.backup.services.restore_state import (
+    ABANDONED,
+    COPY,
+    SERVING,
+    Cutover,
+    RestorePhase,
+    restore_progress,
+)
+from kbpg.engine.model import Runtime
+from kbpg.errors import HostError, KbpgError
+from kbpg.hosts.host import BackgroundProcess
+from kbpg.local import detached_script, load_host_script
+from kbpg.on_host.backup.messages import HoldsLeaderLock, ReinstateOldData, RevertSwap
+from kbpg.operations import patroni_pause
+from kbpg.services.layout import host_paths
+from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact
+
+HEARTBEAT_TIMEOUT = 5
+"""Seconds without a heartbeat from kbpg before the guard acts."""
+HEARTBEAT_INTERVAL = 1.0
+_GUARD_SCRIPT = load_host_script("cutover-guard.sh")
+
+
+@contextmanager
+def run_cutover_guard(runtime: Runtime, change: Cutover) -> Iterator[BackgroundProcess]:
+    """Run a guard on the copy's host, which rolls the cutover back if kbpg's heartbeats stop."""
+    rounds, location = runtime.context.inventory.timers.loop_wait + 1, copy_location_command(runtime, change)
+    words = detached_script(
+        _GUARD_SCRIPT, "kbpg-guard", HEARTBEAT_TIMEOUT, change.name, change.stamp, rounds, location
+    )
+    guard = runtime.hosts[change.to].start_background(
+        words, shown="run the cutover guard", marker="kbpg-copy:guarded", timeout=10.0, guarded=True
+    )
+    ended = threading.Event()
+
+    def send_heartbeats() -> None:
+        while not ended.wait(HEARTBEAT_INTERVAL):
+            guard.send(b".")
+
+    threading.Thread(target=send_heartbeats, daemon=True).start()
+    try:
+        yield guard
+    finally:
+        ended.set()
+        guard.release()
+
+
+def copy_location_command(runtime: Runtime, change: Cutover) -> str:
+    """Return a shell command, for the copy's host, that prints where the copy is.
+
+    `beside`: next to the host's own data. `instead`: in its place. `led`: it has held the leader lock, for which
+    `archive.hold` was removed (`backup.agent.host.HOLD`). Nothing is printed while it is being moved.
+    """
+    paths = host_paths(runtime.context)
+    beside = f"{paths.data_mount}/copy-{COPY}" if change.name == COPY else f"{paths.pgdata}.{change.name}"
+    return (
+        f"if [ ! -e {paths.pgdata}.replica-{change.stamp} ]; then [ ! -e {beside} ] || echo beside; "
+        f"elif [ -e {paths.pgdata}/archive.hold ]; then echo instead; "
+        f"elif [ -e {paths.pgdata}/PG_VERSION ]; then echo led; fi"
+    )
+
+
+def read_copy_location(runtime: Runtime, change: Cutover) -> str:
+    return runtime.hosts[change.to].run(["sh", "-c", copy_location_command(runtime, change)]).stdout.strip()
+
+
+def roll_back_cutover(runtime: Runtime, change: Cutover) -> bool:
+    """Give the copy's host its own data back, and return whether that was done.
+
+    It is not done if the copy is or has been the primary, because it may have commits that no other node has. Patroni
+    then decides on the primary. Raises `HostError`.
+    """
+    host = runtime.hosts[change.to]
+    if change.stage == SERVING or (place := read_copy_location(runtime, change)) == "led":
+        return False
+    if place != "beside":
+        if call_agent(host, HoldsLeaderLock()):
+            return False
+        if not stop_postgres(host, "fast"):
+            stop_postgres(host, "immediate")
+    call_agent(host, RevertSwap(change.name, change.stamp))
+    restore_progress(runtime, change).begin(RestorePhase.ROLL_BACK)
+    with suppress(HostError):  # it may have lost power; it then gets a clone, and its old data is kept
+        _put_back_old_primary_data(runtime, change)
+    patroni_pause.resume(runtime)
+    if change.name == COPY:
+        discard_copy(runtime, change.to)
+    return True
+
+
+def _put_back_old_primary_data(runtime: Runtime, change: Cutover) -> None:
+    """Put the stopped primary's data back, if it was set aside. Raises `HostError`."""
+    leaving, paths = runtime.hosts.get(change.leaving), host_paths(runtime.context)
+    aside = f"test -e {paths.data_mount}/pgdata.before-{change.stamp} && test ! -e {paths.pgdata}/global/pg_control"
+    if leaving is None or not leaving.run(["sh", "-c", aside], check=False).ok:
+        return
+    node = NodeFact(runtime.context.inventory.ports.patroni)
+    found = runtime.read(node, change.leaving)
+    if found and found.paused:
+        call_agent(leaving, ReinstateOldData(change.stamp))
+    else:  # Patroni may be cloning, and removes the data directory if that fails
+        run_agent_with_patroni_stopped(runtime, change.leaving, ReinstateOldData(change.stamp))
+
+
+@contextmanager
+def resumed_if_rollback_fails(runtime: Runtime, change: Cutover) -> Iterator[None]:
+    """If the block fails with Patroni paused and the old primary still serving, continue without the copy's host."""
+    try:
+        yield
+    except KbpgError as error:
+        if _old_primary_serves_paused(runtime, change) and _isolate_copy(runtime, change):
+            abandon_copy(runtime, change)
+            error.detail = (
+                *error.detail,
+                "nothing was restored: the original data is live, and Patroni was resumed",
+            )
+            error.hint = f"repair {change.to}, then run kbpg apply-all"
+        raise
+
+
+def abandon_copy(runtime: Runtime, change: Cutover) -> None:
+    """Resume Patroni, and record that: any later pause is the user's."""
+    progress = restore_progress(runtime, change)
+    progress.begin(RestorePhase.ABANDON)
+    patroni_pause.resume(runtime)
+    progress.record(stage=ABANDONED)
+
+
+def _isolate_copy(runtime: Runtime, change: Cutover) -> bool:
+    """Keep Patroni away from the copy, and return whether it can be resumed."""
+    with suppress(HostError):
+        if change.to in runtime.hosts and read_copy_location(runtime, change) == "beside":
+            return True
+    # When an unreachable host returns, Patroni rewinds the copy. The data that an undo returns to must be kept
+    return stop_patroni(runtime, change.to) or change.name == COPY
+
+
+def _old_primary_serves_paused(runtime: Runtime, change: Cutover) -> bool:
+    if change.is_in_place or change.leaving not in runtime.hosts:
+        return False
+    port = runtime.context.inventory.ports.patroni
+    node, cluster = NodeFact(port), ClusterFact(port)
+    facts = runtime.refresh_facts({change.leaving: (node, cluster)}).for_place(change.leaving)
+    status, members = facts.get_or_none(node), facts.get_or_none(cluster) or ()
+    if not (status and status.paused and status.is_primary and status.timeline == change.timeline):
+        return False
+    return any(each.name == status.name and each.role in LEADER_ROLES for each in members)

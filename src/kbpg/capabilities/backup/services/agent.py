@@ -1,0 +1,140 @@
+"""Run commands and jobs of the backup agent (`kbpg.on_host.backup`) on a db host."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+from kbpg.capabilities.backup.services.pgbackrest import AGENT_LAUNCHER, CONTAINER_CONFIG_DIR
+from kbpg.credentials import scram
+from kbpg.errors import HostError
+from kbpg.on_host.backup.catalog import format_time
+from kbpg.on_host.backup.messages import (
+    DONE,
+    RUNNING,
+    BackupRequest,
+    ExistingCopy,
+    JobRequest,
+    LoginRole,
+    Recovered,
+    StartJob,
+    WaitForJob,
+)
+from kbpg.on_host.backup.planner import Target
+from kbpg.on_host.codec import FormatError
+from kbpg.on_host.protocol import UNKNOWN_COMMAND, Failure, Reply, Request
+from kbpg.services.agent_client import AgentClient, AgentFailed
+from kbpg.services.layout import PGBACKREST, POOLER_USER, REPLICATION_USER, REWIND_USER
+
+if TYPE_CHECKING:
+    from kbpg.credentials.model import Credentials
+    from kbpg.hosts.host import Output, Writer
+
+RELATIVE_REUSE = 3600.0
+"""Seconds for which repeating a relative target such as `10m` still means the same point in time."""
+OnProgress = Callable[[str, float], None]
+"""Receives a job's phase and its percentage."""
+
+
+class BackupAgentClient(AgentClient):
+    """The backup agent stays on its host, and is that of an older kbpg until `apply-all` replaces it."""
+
+    def __init__(self, host: Writer, container: str = PGBACKREST) -> None:
+        launcher = f"{CONTAINER_CONFIG_DIR}/{AGENT_LAUNCHER}"
+        super().__init__("backup agent", host, ["docker", "exec", "-i", container, "python3", launcher])
+
+    def handle_missing_reply(self, request: Request[Reply], output: Output) -> Reply:
+        """An older agent prints nothing for None, and reports a failure only on standard error."""
+        if output.ok:
+            return self.parse_reply(type(request), None)
+        lines = (output.stderr.strip() or output.stdout.strip()).splitlines()
+        message = lines[-1] if lines else "the backup agent was killed"
+        if UNKNOWN_COMMAND in message:
+            raise self._other_version_error()
+        raise self.failure_error(Failure(message))
+
+    def failure_error(self, failure: Failure) -> AgentFailed:
+        """An older agent reports an `OSError` as Python prints it."""
+        file_error = r"\[Errno \d+\] ([^:]+): '([^']*)'( -> '[^']*')?"
+        message = re.sub(file_error, r'could not access "\2": \1', failure.message)
+        message = re.sub(r"\[Errno -?\d+\] ", "", message)
+        hint = failure.hint
+        if "Permission denied" in message:
+            hint = "kbpg diagnose repair restores file owners"
+        return super().failure_error(Failure(message, failure.detail, hint))
+
+    def invalid_reply_error(self, error: FormatError) -> HostError:
+        return self._other_version_error(str(error))
+
+    def _other_version_error(self, *detail: str) -> HostError:
+        message = "the backup agent is from another version of kbpg"
+        return HostError(self.host.name, message, detail=detail, hint="kbpg apply-all")
+
+
+def call_agent(host: Writer, request: BackupRequest[Reply], container: str = PGBACKREST) -> Reply:
+    """Raises `HostError`."""
+    return BackupAgentClient(host, container).call(request)
+
+
+def run_job(
+    host: Writer,
+    job: JobRequest[Reply],
+    progress: OnProgress,
+    container: str = PGBACKREST,
+    *,
+    attach: bool = False,
+) -> Reply:
+    """Start a job, or `attach` to the one that an earlier command started, and wait for it. Raises `HostError`."""
+    wait = WaitForJob(job.command)
+    state = call_agent(host, wait if attach else StartJob(job.command, job), container)
+    while state.status == RUNNING:
+        if state.phase:
+            progress(state.phase, state.percent)
+        state = call_agent(host, wait, container)
+    client = BackupAgentClient(host, container)
+    if state.status != DONE:
+        raise client.failure_error(Failure(state.error or f"the {job.command} job was cancelled"))
+    return client.parse_reply(type(job), state.result)
+
+
+def is_copy_reusable_for_target(copy: ExistingCopy, text: str, target: Target) -> bool:
+    """Return whether an earlier copy can stand in for a restore to `target`, which the user wrote as `text`."""
+    earlier = copy.request.target
+    if replace(earlier, value=target.value) != target:
+        return False
+    if earlier == target and target.kind not in ("latest", "name"):
+        return True
+    # What the other targets mean changes with time: reuse the copy until it has waited as long as it took to make
+    limit = max(copy.seconds, RELATIVE_REUSE if target.kind == "time" else 0)
+    return copy.request.text == text and copy.idle <= limit
+
+
+def login_roles(credentials: Credentials, live: Mapping[str, Mapping[str, Any]]) -> dict[str, LoginRole]:
+    """Return the roles whose passwords kbpg manages, for a restored copy.
+
+    The verifiers of the `live` cluster are reused: PgBouncer can only log in with the exact one that it knows.
+    """
+    roles = {
+        **{name: (password, "login") for name, password in credentials.roles.items()},
+        credentials.superuser: (credentials.superuser_password, "login superuser"),
+        credentials.app_user: (credentials.app_password, "login"),
+        REPLICATION_USER: (credentials.replication_password, "login replication"),
+        REWIND_USER: (credentials.rewind_password, "login"),
+        POOLER_USER: (credentials.pgbouncer_password, "login"),
+    }
+    return {
+        name: LoginRole(live.get(name, {}).get("verifier") or scram.make_verifier(password), attributes)
+        for name, (password, attributes) in roles.items()
+    }
+
+
+def describe_recovery(recovered: Recovered) -> list[str]:
+    """Return where recovery stopped, and any warnings, from the result of a restore job."""
+    line = f"recovered to LSN {recovered.lsn} on timeline {recovered.timeline}"
+    if recovered.last_commit:
+        line += f"; last commit: {format_time(datetime.fromisoformat(recovered.last_commit).astimezone(UTC))}"
+    invalid = recovered.invalid_databases
+    return [line, *(f"database {name} was being dropped at that point, and is unusable" for name in invalid)]

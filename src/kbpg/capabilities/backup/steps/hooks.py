@@ -1,0 +1,43 @@
+"""Additions to the core's steps."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kbpg.capabilities.backup.resources.initial_restore import NoInterruptedRestore
+from kbpg.capabilities.backup.resources.version import InstallableVersion
+from kbpg.capabilities.backup.services.pgbackrest import repository_mounts
+from kbpg.capabilities.backup.steps.backup_key import backup_key_requirement
+from kbpg.engine.context import Context
+from kbpg.engine.model import CLUSTER, Placed, Stage
+from kbpg.inventory.hosts import Host
+from kbpg.resources.preflight import RequiredPort
+from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, PGBACKREST_SERVER
+from kbpg.steps.hooks import InstallHooks
+
+NO_INTERRUPTED_RESTORE = "no interrupted restore"
+
+
+def _server_ports(context: Context, host: Host) -> Iterator[RequiredPort]:
+    if context.inventory.is_repository_host(host.name):
+        port = context.inventory.ports.backup
+        # The server changes its name when its host becomes a db host too, or stops being one
+        yield RequiredPort(port, "pgBackRest's server", PGBACKREST, (host.address,), PGBACKREST_SERVER)
+    if context.inventory.backs_up_from_replica and context.inventory.is_db(host.name):
+        port = context.inventory.ports.backup_replica
+        yield RequiredPort(port, "backups from a replica", PGBACKREST, (host.address,), PGBACKREST_BACKUP)
+
+
+def _node_requirements(context: Context) -> Iterator[Stage]:
+    if context.inventory.backup:
+        check = Placed(context.inventory.first_db.name, NoInterruptedRestore(context))
+        yield Stage(NO_INTERRUPTED_RESTORE, (check,), requirement=True)
+        yield Stage("pgBackRest version", (Placed(CLUSTER, InstallableVersion(context)),), requirement=True)
+
+
+INSTALL = InstallHooks(
+    credential_requirements=backup_key_requirement,
+    ports=_server_ports,
+    node_requirements=_node_requirements,
+    node_mounts=repository_mounts,
+)

@@ -1,0 +1,124 @@
+"""Part of step 07: stream WAL to the proxy that has a repository (`backup.stream_wal`)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from kbpg.capabilities.backup.resources.stream_role import StreamRole
+from kbpg.capabilities.backup.services import pgbackrest, wal_stream
+from kbpg.capabilities.backup.services.wal_stream import SafeFact
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Facts
+from kbpg.engine.model import CLUSTER, Placed, Resource, Stage, State
+from kbpg.hosts.trust import TLS_DIRECTORY
+from kbpg.inventory.hosts import Host
+from kbpg.inventory.types import STREAM_ROLE
+from kbpg.resources.container import (
+    BackgroundContainer,
+    ContainerSpec,
+    LoadedConfiguration,
+    RemovedContainers,
+    read_log_tail,
+    restart_container,
+    tmpfs_mount,
+)
+from kbpg.resources.files import Directory, File
+from kbpg.resources.probe import Probe
+from kbpg.services.docker import STREAM_CONTAINER
+from kbpg.services.layout import OWNER, WAL_STREAM, host_paths, repository_path
+from kbpg.services.patroni import NodeFact, primary_from_facts
+from kbpg.services.scripts import WAL_RECEIVER
+from kbpg.steps.images import patroni_image
+from kbpg.steps.node import ConfigDirectory
+
+CONTAINER_CONFIG_DIR = "/etc/wal-stream"
+STOP_TIMEOUT = 10
+"""Seconds for the receiver to stop; it resumes where it left off."""
+MEMORY = 128 << 20
+"""The receiver's memory limit in bytes; it needs 9 MB."""
+DEADLINE = 30.0
+"""Seconds for the primary to start streaming to the receiver."""
+
+
+def stages(context: Context) -> Sequence[Stage]:
+    """Return the stages. If WAL streaming is off, they remove what was installed earlier."""
+    keeper = context.inventory.repository_host if wal_stream.is_streaming_enabled(context) else None
+    role = Stage("WAL streaming role", (Placed(CLUSTER, StreamRole(context, wanted=keeper is not None)),))
+    others = tuple(
+        Placed(each.name, _receiver_removal(context)) for each in context.inventory.proxies if each != keeper
+    )
+    gone = [Stage("remove unused WAL receivers", others)] if others else []
+    if keeper is None:
+        return (*gone, role)
+    receiver = tuple(Placed(keeper.name, each) for each in _receiver_resources(context, keeper))
+    return (
+        *gone,
+        role,
+        Stage("WAL receiver", receiver),
+        Stage("streaming", (Placed(CLUSTER, _streaming_probe(context, keeper)),)),
+    )
+
+
+def _receiver_removal(context: Context) -> RemovedContainers:
+    """Return the resource that removes the WAL receiver, and the WAL that it has received, from a proxy."""
+    paths = host_paths(context)
+    markers = {WAL_STREAM: paths.loaded_config_marker(WAL_STREAM)}
+    return RemovedContainers(
+        "stream of WAL", markers, (wal_stream.received_wal_path(context), paths.wal_receiver_dir)
+    )
+
+
+def _receiver_resources(context: Context, keeper: Host) -> list[Resource]:
+    paths, image = host_paths(context), patroni_image(context)
+    received = wal_stream.received_wal_path(context)
+    directory = ConfigDirectory(context, keeper, WAL_STREAM, paths.wal_receiver_dir)
+    files, config = directory.tls_files(), directory.configuration(revision=WAL_RECEIVER.revision)
+    script = File(f"{directory.path}/{WAL_RECEIVER.name}", WAL_RECEIVER.content, owner=OWNER, mode=0o600)
+    files.append(script)
+    spec = ContainerSpec(
+        name=WAL_STREAM,
+        image=image.name,
+        inputs=image.inputs,
+        command=(
+            "python3",
+            f"{CONTAINER_CONFIG_DIR}/{WAL_RECEIVER.name}",
+            str(context.inventory.ports.primary),
+            STREAM_ROLE,
+        ),
+        mounts=(
+            f"{paths.wal_receiver_dir}:{CONTAINER_CONFIG_DIR}:ro",
+            f"{repository_path(context)}:{pgbackrest.CONTAINER_REPOSITORY_DIR}:ro",
+            f"{received}:/stream:rw",
+        ),
+        stop_timeout=STOP_TIMEOUT,
+        tmpfs=(tmpfs_mount("/tmp", 16, "1777"),),  # noqa: S108
+        memory=MEMORY,
+    )
+    return [
+        Directory(received, owner=OWNER, mode=0o700),
+        Directory(paths.wal_receiver_dir, owner=OWNER, mode=0o700),
+        Directory(f"{paths.wal_receiver_dir}/{TLS_DIRECTORY}", owner=OWNER, mode=0o700),
+        *files,
+        BackgroundContainer(spec, STREAM_CONTAINER, config),
+        LoadedConfiguration(config, STREAM_CONTAINER, partial(restart_container, spec), files),
+    ]
+
+
+def _streaming_probe(context: Context, keeper: Host) -> Probe:
+    node, safe = NodeFact(context.inventory.ports.patroni), SafeFact(context.superuser_login())
+
+    def read_state(facts: Facts) -> State:
+        return {
+            "streaming": facts.get(safe, primary_from_facts(facts, node, context.db_names)).streamed
+            is not None
+        }
+
+    return Probe(
+        f"{keeper.name} receives WAL",
+        {"streaming": True},
+        read_state,
+        [(name, fact) for name in context.db_names for fact in (node, safe)],
+        deadline=DEADLINE,
+        evidence_of=partial(read_log_tail, name=WAL_STREAM, host=keeper.name),
+    )

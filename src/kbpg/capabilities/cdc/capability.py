@@ -1,0 +1,23 @@
+"""Change data capture: publications, and logical slots that survive a failover."""
+
+from __future__ import annotations
+
+from kbpg.engine.capability import Capability, CommandEntry, HookKind
+
+CDC = Capability(
+    commands=(
+        CommandEntry(
+            "slots",
+            "kbpg.capabilities.cdc.cli",
+            "list, reset and drop logical replication slots",
+            before="pause",
+        ),
+    ),
+    hooks={
+        HookKind.SERVICE: "kbpg.capabilities.cdc.service_hooks:HOOKS",
+        HookKind.SWITCHOVER: "kbpg.capabilities.cdc.switchover_hooks:HOOKS",
+        HookKind.INSTALL: "kbpg.capabilities.cdc.install_hooks:INSTALL",
+        HookKind.DIAGNOSIS: "kbpg.capabilities.cdc.diagnosis:DIAGNOSIS",
+        HookKind.DRILL: "kbpg.capabilities.cdc.soak:HOOKS",
+    },
+)

@@ -1,0 +1,85 @@
+"""Events that may explain a change in load. They come from the hosts, and so include what teammates did."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from enum import StrEnum
+from itertools import pairwise
+
+from kbpg.capabilities.backup.services.backup_state import BackupStateFact
+from kbpg.capabilities.history.reader import History
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Facts
+from kbpg.health.batch import query_hosts
+from kbpg.hosts.host import Reader
+from kbpg.on_host.history.model import TimeRange
+from kbpg.records.applied import APPLIED_STATE, read_copies
+from kbpg.records.snapshot import changed_keys
+
+MAX_NAMED_KEYS = 3
+
+
+class EventKind(StrEnum):
+    PRIMARY = "primary"
+    BACKUP = "backup"
+    CHANGE = "change"
+
+
+@dataclass(frozen=True, order=True)
+class Event:
+    """Only a backup ends later than it starts."""
+
+    start: int
+    end: int
+    kind: EventKind
+    text: str
+
+
+def read_events(
+    context: Context, hosts: Mapping[str, Reader], history: History, time_range: TimeRange
+) -> list[Event]:
+    """Return the events that the responding hosts know of, oldest first."""
+    backup_state = BackupStateFact(context.inventory.cluster.base_dir)
+    names = [name for name in context.db_names if name in hosts]
+    facts = query_hosts(hosts, dict.fromkeys(names, (APPLIED_STATE.fact(context), backup_state)))
+    events = {
+        *_primary_changes(history, time_range),
+        *_backups(facts, backup_state, names),
+        *_applied_changes(context, facts),
+    }
+    return sorted(event for event in events if event.start < time_range.end and event.end >= time_range.start)
+
+
+def _primary_changes(history: History, time_range: TimeRange) -> Iterator[Event]:
+    for change in history.primary_changes(time_range):
+        text = f"{change.node} replaced {change.previous} as the primary"
+        yield Event(change.at, change.at, EventKind.PRIMARY, text)
+
+
+def _backups(facts: Facts, backup_state: BackupStateFact, names: list[str]) -> Iterator[Event]:
+    for name in names:
+        state = facts.get_or_none(backup_state, name)
+        if state is None or state.own_stanza is None:
+            continue
+        for backup in state.own_stanza.backups:
+            start = int(backup.started.timestamp())
+            end = int(backup.ended.timestamp())
+            yield Event(start, end, EventKind.BACKUP, f"{backup.kind} backup")
+
+
+def _applied_changes(context: Context, facts: Facts) -> Iterator[Event]:
+    copies = filter(None, read_copies(context, facts).values())
+    record = max(copies, key=lambda copy: copy.serial, default=None)
+    if record is None:
+        return
+    for previous, revision in pairwise(record.revisions):
+        keys = changed_keys(previous.settings, revision.settings)
+        text = f"{revision.origin.who} changed {', '.join(keys[:MAX_NAMED_KEYS])}"
+        if len(keys) > MAX_NAMED_KEYS:
+            text += f" and {len(keys) - MAX_NAMED_KEYS} more"
+        if revision.result != "applied":
+            text += f" ({revision.result})"
+        at = int(datetime.fromisoformat(revision.origin.at).timestamp())
+        yield Event(at, at, EventKind.CHANGE, text)

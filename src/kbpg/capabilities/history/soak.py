@@ -1,0 +1,42 @@
+"""The soak test's check that the collectors have come through its events."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from kbpg.capabilities.history.reader import History, open_history
+from kbpg.drills.hooks import DrillHooks
+from kbpg.drills.soak.state import Soak
+from kbpg.errors import KbpgError
+from kbpg.on_host.history.model import DAY, MINUTE, TimeRange
+from kbpg.wait import Poll
+
+RECORD_TIMEOUT = 180.0
+"""Seconds for a collector to reconnect, and to finish a minute."""
+READ_INTERVAL = 5.0
+
+
+def check_history_is_recorded(soak: Soak) -> None:
+    context = soak.ground.context
+    if context.inventory.query_history is None:
+        return
+    now = int(soak.server_time_after_commits())
+    # The current minute may have been stored in part before the last event
+    start = now - now % MINUTE + MINUTE
+    for _ in Poll(RECORD_TIMEOUT, READ_INTERVAL):
+        history = open_history(context, soak.ground.runtime.hosts)
+        if not (problems := _problems(history, context.topology.current, TimeRange(start, start + DAY))):
+            return
+    raise KbpgError("the query history is no longer recorded", detail=problems)
+
+
+def _problems(history: History, nodes: Iterable[str], time_range: TimeRange) -> list[str]:
+    """Every node runs statements, if only Patroni's."""
+    recorded = {total.node for total in history.statements(time_range)}
+    return [
+        *(f"{host}: {reason}" for host, reason in history.unavailable.items()),
+        *(f"{node}: no statements since the last event" for node in nodes if node not in recorded),
+    ]
+
+
+HOOKS = DrillHooks(after_soak=check_history_is_recorded)

@@ -1,0 +1,97 @@
+"""The conditions under which unattended work may start. Each function raises `Refused` if its own is not met."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kbpg.capabilities.backup.services.restore_state import pending_restore
+from kbpg.cluster.assessment.verdict import ClusterVerdict
+from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.model import Status
+from kbpg.engine.options import Options
+from kbpg.engine.run import Run
+from kbpg.errors import Refused
+from kbpg.health.status import collect_status
+from kbpg.local import format_kbpg_command
+from kbpg.records.snapshot import changed_keys
+from kbpg.services.site_changes import read_pending_changes
+from kbpg.services.sql_facts import RowsFact
+from kbpg.services.state_file import IMPORT_STATE, RAFT_REBUILD_STATE, UPGRADE_STATE
+from kbpg.session import Session
+from kbpg.session.unfinished import find_unfinished_on_controller
+from kbpg.steps import all_steps
+from kbpg.wait import Poll
+
+HEALTH_INTERVAL = 2.0
+MAX_LISTED_DIFFERENCES = 10
+OPERATION_FILES = {
+    "a major version upgrade": UPGRADE_STATE,
+    "an import": IMPORT_STATE,
+    "a rebuild of Raft": RAFT_REBUILD_STATE,
+}
+RUNNING_BACKUPS = "select pid from pg_stat_activity where application_name = 'pgBackRest [backup]'"
+
+
+def _command(session: Session, *words: str) -> str:
+    return format_kbpg_command(session.context.inventory.path, *words)
+
+
+def require_no_other_operation(session: Session, options: Options) -> None:
+    """Check this before taking the lock, because that would finish some of these operations."""
+    context = session.context
+    runtime = make_cluster_runtime(context, session.hosts, session.controller)
+    found = [work.text for work in find_unfinished_on_controller(context, options)]
+    found += [
+        name for name, file in OPERATION_FILES.items() if file.hosts_having(context, file.read_all(runtime))
+    ]
+    if pending_restore(runtime):
+        found.append("a restore")
+    if context.inventory.site:
+        found += [f"at the other site: {change.description}" for change in read_pending_changes(runtime)]
+    if context.pki.replacement:
+        found.append("the replacement of the CA")
+    if session.records and session.records.record.rotation:
+        found.append(f"the password rotation by {session.records.record.rotation}")
+    if context.inventory.backup:
+        backups = RowsFact(context.superuser_login(), "running backups", RUNNING_BACKUPS)
+        nodes = [name for name in context.db_names if name in session.hosts]
+        found += [f"a backup on {name}" for name in nodes if runtime.read(backups, name)]
+    if found:
+        raise Refused("another operation has not finished", detail=found, hint=_command(session, "diagnose"))
+
+
+def require_healthy(session: Session, seconds: float, heed_stop: Callable[[], None] = lambda: None) -> None:
+    """Wait that long for `kbpg status` to report healthy. A paused cluster does not."""
+    for _ in Poll(seconds, HEALTH_INTERVAL, after_miss=heed_stop):
+        health = collect_status(session.context, session.hosts, session.unreachable).health
+        if health.verdict is ClusterVerdict.HEALTHY:
+            return
+    raise Refused(
+        f"the cluster's status is {health.verdict}: {health.summary}",
+        detail=[str(problem) for problem in health.listed_problems],
+        hint=_command(session, "diagnose"),
+    )
+
+
+def require_applied_inventory(session: Session) -> None:
+    records = session.records
+    if records is None or not records.record.revisions:
+        raise Refused("the hosts have no record of an applied inventory", hint=_command(session, "apply-all"))
+    if keys := changed_keys(records.record.revisions[-1].settings, records.snapshot.settings):
+        raise Refused(
+            f"{session.context.inventory.path} differs from the inventory that was applied last",
+            detail=keys[:MAX_LISTED_DIFFERENCES],
+            hint=f"apply it or update it; {_command(session, 'inventory', 'diff')} shows the differences",
+        )
+
+
+def require_empty_plan(session: Session) -> None:
+    """An edited password, a newer kbpg or a pending restart must not take effect while nobody is watching."""
+    context = session.context
+    report = Run(context, session.hosts, session.controller).plan(all_steps(context.capabilities))
+    if differences := report.outcomes_with_status(Status.DIFFERS, Status.UNKNOWN, Status.FAILED):
+        raise Refused(
+            "the hosts do not match the inventory",
+            detail=[outcome.title for outcome in differences[:MAX_LISTED_DIFFERENCES]],
+            hint=f"{_command(session, 'plan')}, then {_command(session, 'apply-all')}",
+        )

@@ -1,0 +1,154 @@
+"""One maintenance run: the checks before each piece of work, and its record on the hosts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from kbpg.capabilities.maintenance import readiness
+from kbpg.capabilities.maintenance.state import (
+    MAINTENANCE_STATE,
+    MaintenanceState,
+    RunRecord,
+    newest_state,
+    write_state,
+)
+from kbpg.cli.console import Console, Style
+from kbpg.cli.session_setup import open_session_with_spinner
+from kbpg.engine.options import Options
+from kbpg.errors import HostError, KbpgError, Refused
+from kbpg.health.batch import query_hosts
+from kbpg.health.slowness import DIAGNOSIS_PATIENCE
+from kbpg.hosts.host import Writer
+from kbpg.inventory.maintenance import Maintenance, Window
+from kbpg.local import format_kbpg_command, parallel_map
+from kbpg.needs import Access, Effect, Needs, Situation
+from kbpg.session import Session
+
+COMMAND = "maintenance run"
+SETTLE_SECONDS = 60.0
+"""How long a passing problem may last, such as replication lag after the previous restart."""
+
+CHECK_NEEDS = Needs(Access.PLAN, runs_despite={Situation.UNREACHABLE_HOST, Situation.UPGRADE})
+WORK_NEEDS = Needs(Access.CONFIGURE, runs_despite={Situation.STANDBY_SITE}, effects={Effect.PAUSES_CLIENTS})
+
+
+class Postponed(Refused):
+    """Work was not started, so it is safe to try again."""
+
+
+class ContainedFailure(KbpgError):
+    """A task failed but left nothing half done, so the later tasks may run."""
+
+
+@contextmanager
+def postponing_on_error() -> Iterator[None]:
+    try:
+        yield
+    except KbpgError as error:
+        raise Postponed(error.message, detail=error.detail, hint=error.hint) from error
+
+
+def read_state(session: Session) -> MaintenanceState:
+    """Raises `KbpgError` if no reachable host has one."""
+    if not session.hosts:
+        raise KbpgError("no host is reachable")
+    queries = dict.fromkeys(session.hosts, (MAINTENANCE_STATE.fact(session.context),))
+    facts = query_hosts(session.hosts, queries, late=DIAGNOSIS_PATIENCE)
+    if state := newest_state(session.context, facts, session.hosts):
+        return state
+    raise Refused(
+        "the maintenance window has not been applied to the hosts",
+        hint=format_kbpg_command(session.context.inventory.path, "apply-all"),
+    )
+
+
+@dataclass
+class WindowRun:
+    """`window` is None with `--now`. `schedule` is the one that the hosts have."""
+
+    options: Options
+    console: Console
+    schedule: Maintenance
+    window: Window | None
+    record: RunRecord
+    stop_requested: bool = False
+
+    @contextmanager
+    def locked_session(self) -> Iterator[Session]:
+        """Lock the hosts if work may start, or raise `Postponed`.
+
+        An unhealthy cluster is not locked, because someone may be about to repair it.
+        """
+        self.require_time()
+        with self.checking_session() as reading:
+            self.require_ready(reading)
+        with self.working_session() as session:
+            yield session
+
+    @contextmanager
+    def checking_session(self) -> Iterator[Session]:
+        """It has no lock, and every error in it becomes `Postponed`."""
+        with (
+            postponing_on_error(),
+            open_session_with_spinner(self.options, self.console, COMMAND, CHECK_NEEDS) as session,
+        ):
+            readiness.require_applied_inventory(session)
+            yield session
+
+    @contextmanager
+    def working_session(self) -> Iterator[Session]:
+        """Lock the hosts, whatever the cluster's health. Raises `Postponed`."""
+        with ExitStack() as stack:
+            with postponing_on_error():
+                session = stack.enter_context(
+                    open_session_with_spinner(self.options, self.console, COMMAND, WORK_NEEDS)
+                )
+                readiness.require_applied_inventory(session)  # each session reads the file again
+            yield session
+
+    def begin_change(self, session: Session) -> None:
+        """Call this last before a change. Raises `Postponed`."""
+        with postponing_on_error():
+            readiness.require_empty_plan(session)
+            self.require_time()
+            self.save(session)
+
+    def require_ready(self, session: Session) -> None:
+        readiness.require_no_other_operation(session, self.options)
+        readiness.require_healthy(session, 0 if session.unreachable else SETTLE_SECONDS, self.heed_stop)
+        self.require_time()
+
+    def heed_stop(self) -> None:
+        if self.stop_requested:
+            raise Postponed("kbpg was asked to stop")
+
+    def require_time(self) -> None:
+        self.heed_stop()
+        if self.window and datetime.now(UTC) >= self.window.cutoff:
+            raise Postponed(
+                f"too little time is left in the window, which ends {self.schedule.format_time(self.window.end)}",
+                hint="if this happens again, raise maintenance.duration",
+            )
+
+    def verify_health(self) -> None:
+        """Raises `KbpgError`, which fails the run, if the cluster is not healthy after a change."""
+        with open_session_with_spinner(self.options, self.console, COMMAND, CHECK_NEEDS) as session:
+            readiness.require_healthy(session, SETTLE_SECONDS)
+
+    def save(self, session: Session) -> None:
+        """Store the record on the session's hosts. Raises `KbpgError` if none of them accepts it."""
+        state = MaintenanceState.create(self.schedule, self.record, datetime.now(UTC))
+
+        def write(host: Writer) -> bool:
+            try:
+                write_state(session.context, host, state)
+            except HostError as error:
+                self.console.log_line(f"warning: could not record this run on {error.message}", Style.WARNING)
+                return False
+            return True
+
+        if not any(parallel_map(write, session.hosts.values())):
+            raise KbpgError("could not record this run on any host")

@@ -1,0 +1,20 @@
+"""An upgrade restricts other commands, and they finish its interrupted cutover."""
+
+from __future__ import annotations
+
+from kbpg.needs import Needs
+from kbpg.services.state_file import UPGRADE_STATE
+from kbpg.workflow import OpeningSession, SessionHooks, Workflow
+
+
+def _before_command(opening: OpeningSession, needs: Needs) -> None:
+    if opening.context.inventory.site:
+        from kbpg.capabilities.migration.cli.restrictions import check_command
+
+        check_command(opening, needs)
+
+
+HOOKS = SessionHooks(
+    workflows=[Workflow("kbpg.capabilities.migration.operations.cutover", UPGRADE_STATE)],
+    before_command=_before_command,
+)

@@ -1,0 +1,29 @@
+"""Metrics exporters, Prometheus and alerts."""
+
+from __future__ import annotations
+
+from kbpg.engine.capability import Capability, CommandEntry, HookKind, StepEntry
+
+MONITORING = Capability(
+    commands=(
+        CommandEntry(
+            "monitoring",
+            "kbpg.capabilities.monitoring.cli",
+            "health checks as metrics; test alert; Prometheus files",
+            before="validate",
+        ),
+    ),
+    steps=(
+        StepEntry(
+            8,
+            "monitoring",
+            "kbpg.capabilities.monitoring.s08_monitoring",
+            "metrics exporters on every host, and Prometheus",
+        ),
+    ),
+    hooks={
+        HookKind.INSTALL: "kbpg.capabilities.monitoring.install_hooks:INSTALL",
+        HookKind.OPERATION: "kbpg.capabilities.monitoring.operation_hooks:HOOKS",
+        HookKind.DIAGNOSIS: "kbpg.capabilities.monitoring.diagnosis:DIAGNOSIS",
+    },
+)

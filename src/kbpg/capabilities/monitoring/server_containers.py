@@ -1,0 +1,283 @@
+"""Prometheus and Alertmanager on the proxy that `monitoring.server` names.
+
+Neither has authentication, and both expose everything about the cluster, so they listen only on the loopback address.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from kbpg.capabilities.monitoring import alertmanager, heartbeat, prometheus
+from kbpg.engine.context import Context
+from kbpg.engine.facts import CallFact, Fact, Facts, NotKnown
+from kbpg.engine.model import (
+    CONTROLLER,
+    Change,
+    Impact,
+    Placed,
+    Resource,
+    Runtime,
+    Stage,
+    State,
+    on_each,
+)
+from kbpg.errors import NotConverged
+from kbpg.hosts.host import Reader
+from kbpg.inventory.hosts import Host
+from kbpg.inventory.monitoring import DAY
+from kbpg.inventory.types import LOOPBACK
+from kbpg.resources.container import (
+    ONE_OFF_OPTIONS,
+    BackgroundContainer,
+    ContainerConfiguration,
+    ContainerSpec,
+    LoadedConfiguration,
+    MemoryLimit,
+    RemovedContainers,
+    read_log_tail,
+)
+from kbpg.resources.files import Directory, File
+from kbpg.resources.identity import RemovedFile
+from kbpg.resources.image import Images
+from kbpg.resources.probe import Probe
+from kbpg.services.docker import PROMETHEUS_CONTAINERS
+from kbpg.services.files import combined_digest
+from kbpg.services.layout import ALERTMANAGER, OWNER, PROMETHEUS, host_paths
+from kbpg.steps.images import prometheus_image
+
+STOP_TIMEOUT = 30
+"""Seconds for Prometheus to flush its in-memory data; it replays anything unflushed at its next start."""
+CPU_SHARES = 64
+"""HAProxy's container has 1024 CPU shares."""
+READY_DEADLINE = 120.0
+"""Seconds for both to become ready. Prometheus first replays its WAL, up to three hours of metrics."""
+MB = 1 << 20
+DISK_MB_PER_HOST_DAY = 50
+"""MB of disk per host and day. A lab host produces 58 samples per second, which is 10 MB at the two bytes per sample
+that Prometheus's manual estimates."""
+BASE_DISK_MB = 1000
+"""MB of disk regardless of retention: Prometheus's size limit includes its WAL, which covers several hours."""
+HUP = 'kill -HUP "$(docker inspect --format "{{.State.Pid}}" "$1")"'
+"""Sent from the host, because the image has no shell. For why not `docker kill`, see services/docker.py."""
+
+
+@dataclass(frozen=True)
+class MonitoringService:
+    """Prometheus or Alertmanager: its container, command line and files.
+
+    `checks` has, by file name, the command that validates the file from standard input.
+    """
+
+    container: str
+    command: tuple[str, ...]
+    port: int
+    memory: int
+    files: Mapping[str, bytes]
+    checks: Mapping[str, tuple[str, ...]]
+    secret: bool = False
+
+
+CONFIGURATION, DATA = "/etc/kbpg", "/data"
+"""The configuration and data directories in the containers."""
+
+
+def monitoring_server_stages(context: Context) -> Sequence[Stage]:
+    """Return the stages that install the monitoring server, and remove it from the other proxies."""
+    host = context.inventory.monitoring_host
+    others = [each.name for each in context.inventory.proxies if each != host]
+    former = [Stage("remove unused Prometheus", on_each(others, MonitoringServerRemoved(context)))]
+    if host is None:
+        return former
+    image = Images("Prometheus", [prometheus_image(context)], [host.name])
+    programs = _prometheus_service(context), _alertmanager_service(context)
+    resources: list[Resource] = [Directory(host_paths(context).monitoring_dir)]
+    resources += [each for program in programs for each in _service_resources(context, program)]
+    if not any(heartbeat.URL_FILE in program.files for program in programs):
+        directory = host_paths(context).monitoring_service_dir(ALERTMANAGER)
+        resources.append(RemovedFile(f"{directory}/etc/{heartbeat.URL_FILE}"))
+    return (
+        *(former if others else ()),
+        Stage("Prometheus image", (Placed(CONTROLLER, image),)),
+        Stage("Prometheus", tuple(Placed(host.name, each) for each in resources)),
+        Stage(
+            "wait for Prometheus", tuple(Placed(host.name, _readiness_probe(host, each)) for each in programs)
+        ),
+    )
+
+
+def _prometheus_service(context: Context) -> MonitoringService:
+    inventory = context.inventory
+    assert inventory.monitoring is not None  # noqa: S101 (there is no server without it)
+    port, keep = inventory.ports.prometheus, inventory.monitoring.keep
+    size = BASE_DISK_MB + DISK_MB_PER_HOST_DAY * len(inventory.hosts) * keep // DAY
+    return MonitoringService(
+        PROMETHEUS,
+        (
+            "prometheus",
+            f"--config.file={CONFIGURATION}/{prometheus.CONFIGURATION}",
+            f"--storage.tsdb.path={DATA}",
+            f"--storage.tsdb.retention.time={keep}s",
+            f"--storage.tsdb.retention.size={size}MB",
+            f"--web.listen-address={LOOPBACK}:{port}",
+            f"--web.external-url=http://localhost:{port}/",
+        ),
+        port,
+        1024 * MB,
+        prometheus.render_prometheus_files(
+            context, alertmanager=f"{LOOPBACK}:{inventory.ports.alertmanager}"
+        ),
+        {
+            prometheus.RULES: ("promtool", "check", "rules", "/dev/stdin"),
+            prometheus.CONFIGURATION: ("promtool", "check", "config", "--syntax-only", "/dev/stdin"),
+        },
+    )
+
+
+def _alertmanager_service(context: Context) -> MonitoringService:
+    port = context.inventory.ports.alertmanager
+    monitoring = context.inventory.monitoring
+    files = {alertmanager.CONFIGURATION: alertmanager.render_alertmanager_config(context)}
+    options = [alertmanager.LOG_DELIVERIES]
+    if monitoring and monitoring.heartbeat:
+        files[heartbeat.URL_FILE] = heartbeat.read_url(context.inventory.resolve_path(monitoring.heartbeat))
+        options.append("--enable-feature=receiver-name-in-metrics")
+    return MonitoringService(
+        ALERTMANAGER,
+        (
+            "prometheus-alertmanager",
+            f"--config.file={CONFIGURATION}/{alertmanager.CONFIGURATION}",
+            f"--storage.path={DATA}",
+            f"--web.listen-address={LOOPBACK}:{port}",
+            f"--web.external-url=http://localhost:{port}/",
+            "--cluster.listen-address=",  # there is no second one
+            *options,
+        ),
+        port,
+        256 * MB,
+        files,
+        {alertmanager.CONFIGURATION: ("amtool", "check-config", "/dev/stdin")},
+        secret=True,
+    )
+
+
+class _BackgroundReload(LoadedConfiguration):
+    """A configuration reload that does not affect the cluster's clients."""
+
+    def impact(self, change: Change, facts: Facts) -> Impact:
+        return Impact.NONE
+
+
+def _service_resources(context: Context, program: MonitoringService) -> list[Resource]:
+    paths, image = host_paths(context), prometheus_image(context)
+    directory = paths.monitoring_service_dir(program.container)
+    marker = paths.loaded_config_marker(program.container)
+    files = [
+        File(
+            f"{directory}/etc/{name}",
+            content,
+            owner=OWNER,
+            mode=0o600,
+            secret=program.secret,
+            check=_config_validator(image.name, program.checks[name]) if name in program.checks else None,
+            marker=marker,
+        )
+        for name, content in program.files.items()
+    ]
+    config = ContainerConfiguration(program.container, marker, combined_digest(program.files.values()))
+    spec = ContainerSpec(
+        name=program.container,
+        image=image.name,
+        inputs=image.inputs,
+        command=program.command,
+        mounts=(f"{directory}/etc:{CONFIGURATION}:ro", f"{directory}/data:{DATA}:rw"),
+        stop_timeout=STOP_TIMEOUT,
+        memory=program.memory,
+        cpu_shares=CPU_SHARES,
+    )
+    return [
+        *(
+            Directory(path, owner=OWNER, mode=0o700)
+            for path in (directory, f"{directory}/etc", f"{directory}/data")
+        ),
+        *files,
+        BackgroundContainer(spec, PROMETHEUS_CONTAINERS, config),
+        MemoryLimit(spec, PROMETHEUS_CONTAINERS),
+        _BackgroundReload(config, PROMETHEUS_CONTAINERS, partial(_reload_service, program.container), files),
+    ]
+
+
+def _config_validator(image: str, command: tuple[str, ...]) -> Callable[[Runtime, bytes], None]:
+    """Return a function that validates a new file with `command` before the service sees it."""
+
+    def validate(runtime: Runtime, content: bytes) -> None:
+        argv = ["docker", "run", "--interactive", *ONE_OFF_OPTIONS, image, *command]
+        output = runtime.host.run(argv, stdin=content, check=False)
+        if output.ok:
+            return
+        said = [line.strip() for line in (output.stdout + output.stderr).splitlines() if line.strip()]
+        if command[0] == "amtool":
+            raise NotConverged(
+                "Alertmanager rejected the receivers; its previous configuration remains in effect",
+                detail=alertmanager.mask_secrets(said, content),
+                hint="correct the file named by monitoring.receivers in the inventory",
+            )
+        raise NotConverged(
+            "Prometheus rejected this file; its previous configuration remains in effect", detail=said[-8:]
+        )
+
+    return validate
+
+
+def _reload_service(container: str, runtime: Runtime) -> None:
+    """Make a service reload its files without a restart."""
+    runtime.host.run(["sh", "-c", HUP, "sh", container])
+
+
+@dataclass(frozen=True)
+class ReadyFact(CallFact[bool]):
+    """Whether the service at this loopback port reports that it is ready."""
+
+    port: int
+    live = True
+
+    def fetch(self, reader: Reader) -> bool:
+        with reader.open_tcp(self.port, address=LOOPBACK) as stream:
+            stream.sendall(b"GET /-/ready HTTP/1.0\r\n\r\n")
+            answer = stream.recv(64).split()
+        if answer[1:2] != [b"200"]:
+            raise NotKnown(f"port {self.port} is not ready")
+        return True
+
+
+def _readiness_probe(host: Host, program: MonitoringService) -> Probe:
+    title, fact = f"{program.container} is ready", ReadyFact(program.port)
+    return container_probe(host, program.container, title, "ready", fact, READY_DEADLINE)
+
+
+def container_probe(
+    host: Host, container: str, title: str, word: str, fact: Fact[bool], deadline: float
+) -> Probe:
+    """Return the probe that `fact`, shown as `word`, becomes true. On failure it shows the container's log."""
+
+    def read_state(facts: Facts) -> State:
+        return {word: facts.get(fact, host.name)}
+
+    evidence = partial(read_log_tail, name=container)
+    return Probe(
+        title, {word: True}, read_state, [(host.name, fact)], deadline=deadline, evidence_of=evidence
+    )
+
+
+class MonitoringServerRemoved(RemovedContainers):
+    """Removes Prometheus, Alertmanager and their data from a host that had them."""
+
+    def __init__(self, context: Context) -> None:
+        paths, names = host_paths(context), PROMETHEUS_CONTAINERS.names
+        markers = {name: paths.loaded_config_marker(name) for name in names}
+        super().__init__(f"container:{PROMETHEUS}", markers, map(paths.monitoring_service_dir, names))
+
+    def diff(self, change: Change, facts: Facts) -> list[str]:
+        """Mention the metrics, because they cannot be recovered."""
+        return ["remove, including its stored metrics"]

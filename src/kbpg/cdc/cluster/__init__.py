@@ -1,1 +1,0 @@
-"""Create and drop logical replication slots on all nodes."""

@@ -1,1 +1,0 @@
-"""Additions to drills and the soak test."""

@@ -1,1 +1,0 @@
-"""Health checks of logical replication slots and publications."""

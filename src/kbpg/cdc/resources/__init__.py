@@ -1,1 +1,0 @@
-"""The inventory's publications and slots as resources."""

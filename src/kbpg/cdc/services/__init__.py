@@ -1,1 +1,0 @@
-"""Queries of logical replication slots and publications."""

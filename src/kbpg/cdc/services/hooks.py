@@ -1,8 +1,0 @@
-"""The replication limits allow for the managed slots."""
-
-from __future__ import annotations
-
-from kbpg.cdc.services.slots import managed_slot_names
-from kbpg.services.hooks import ServiceHooks
-
-HOOKS = ServiceHooks(slot_names=managed_slot_names)

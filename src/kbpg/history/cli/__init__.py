@@ -1,1 +1,0 @@
-"""`kbpg queries`."""

@@ -1,1 +1,0 @@
-"""The query history's part in the soak test."""

@@ -1,1 +1,0 @@
-"""The collectors' part in the core's operations."""

@@ -1,1 +1,0 @@
-"""The load chart on the status page."""

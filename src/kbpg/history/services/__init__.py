@@ -1,1 +1,0 @@
-"""Read the query history from the collectors."""

@@ -1,1 +1,0 @@
-"""Step 09, which installs the collectors."""

@@ -1,1 +1,0 @@
-"""Log shipping in the soak test."""

@@ -1,1 +1,0 @@
-"""Findings about logs that do not arrive."""

@@ -1,1 +1,0 @@
-"""The part of log shipping in the core's operations."""

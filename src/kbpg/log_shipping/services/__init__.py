@@ -1,1 +1,0 @@
-"""The files and the status of the log shipper."""

@@ -1,1 +1,0 @@
-"""The container and the files that step 10 installs."""

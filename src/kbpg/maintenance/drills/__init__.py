@@ -1,1 +1,0 @@
-"""The soak event for maintenance."""

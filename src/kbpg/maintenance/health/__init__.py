@@ -1,1 +1,0 @@
-"""The findings about maintenance windows."""

@@ -1,1 +1,0 @@
-"""The maintenance state on the hosts, pending updates, and the controller's units."""

@@ -1,1 +1,0 @@
-"""The step that records the maintenance window on the hosts."""

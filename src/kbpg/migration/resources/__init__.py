@@ -1,1 +1,0 @@
-"""Resources that remove what an upgrade left in restored data."""

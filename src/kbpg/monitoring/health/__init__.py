@@ -1,1 +1,0 @@
-"""Health checks for the exporters, Prometheus and Alertmanager."""

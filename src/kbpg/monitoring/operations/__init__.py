@@ -1,1 +1,0 @@
-"""The part of monitoring in the core's operations."""

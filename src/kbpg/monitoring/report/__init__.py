@@ -1,1 +1,0 @@
-"""Health check results as Prometheus metrics."""

@@ -1,1 +1,0 @@
-"""Configuration for Prometheus, Alertmanager and Grafana."""

@@ -1,1 +1,0 @@
-"""The containers and files that step 08 installs."""

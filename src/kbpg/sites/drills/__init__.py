@@ -1,1 +1,0 @@
-"""The soak test with two sites."""

@@ -1,1 +1,0 @@
-"""Replication between the sites in status and diagnose."""

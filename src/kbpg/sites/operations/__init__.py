@@ -1,1 +1,0 @@
-"""Switchover, promotion and rejoining of a site."""

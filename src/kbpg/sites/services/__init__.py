@@ -1,1 +1,0 @@
-"""What the nodes report about their site."""

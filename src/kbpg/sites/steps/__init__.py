@@ -1,1 +1,0 @@
-"""What a second site adds to the installation."""
