@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from kbpg.drills.host_faults import is_lab_inventory
-from kbpg.lab.docker import PREFIX
+from kbpg.drills.lab.docker import PREFIX
 from monitored import Monitored
 
 SCALE = 75

@@ -23,7 +23,7 @@ from pathlib import Path
 from datapath_lab import IMAGE, Lab
 from datapath_results import FEW, MANY, WAYS, WORKLOADS, Cell, Measurements, goals, judge, summary, table
 from install import machine
-from kbpg.errors import KbpgError
+from kbpg.common.errors import KbpgError
 
 LOGIN, SLOWEST_LOGIN = 0.01, 0.03
 """Seconds that one login is thought to take at first, and at most: pgbench's clock starts before the logins."""

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from kbpg.credentials.file import complete_credentials
 from kbpg.credentials.file import load as load_credentials
+from kbpg.drills.lab.lab import running_addresses
 from kbpg.inventory.load import load
-from kbpg.lab.lab import running_addresses
 from kbpg.services.layout import patroni_image_name
 
 IMAGE = patroni_image_name(16)

@@ -28,6 +28,7 @@ from kbpg.cluster import consensus_members
 from kbpg.cluster.switchover import switchover
 from kbpg.drills import catalogue, host_faults
 from kbpg.drills.host_faults import is_lab_inventory
+from kbpg.drills.lab.docker import PREFIX
 from kbpg.drills.measurements import client_downtime, primary_timelines
 from kbpg.drills.model import Drill, undo_on_target
 from kbpg.drills.observer import DrillCluster
@@ -38,7 +39,6 @@ from kbpg.engine.options import Options
 from kbpg.inventory.load import load
 from kbpg.inventory.model import PRESETS
 from kbpg.inventory.types import DRILL_DATABASE
-from kbpg.lab.docker import PREFIX
 from kbpg.services.layout import OWNER, PATRONI
 
 KBPG = str(Path(sys.executable).with_name("kbpg"))

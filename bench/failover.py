@@ -22,9 +22,9 @@ from typing import Any
 
 import psycopg
 
+from kbpg.common.wait import Poll
 from kbpg.drills.host_faults import is_lab_inventory, power_control_commands
-from kbpg.lab.docker import PREFIX, docker
-from kbpg.wait import Poll
+from kbpg.drills.lab.docker import PREFIX, docker
 from monitored import Monitored
 
 CLIENTS = 8

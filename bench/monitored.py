@@ -12,10 +12,10 @@ from typing import Any
 
 import yaml
 
+from kbpg.common.wait import Poll
 from kbpg.drills.host_faults import is_lab_inventory
+from kbpg.drills.lab.docker import PREFIX
 from kbpg.inventory.load import load
-from kbpg.lab.docker import PREFIX
-from kbpg.wait import Poll
 
 KBPG = str(Path(sys.executable).with_name("kbpg"))
 APPLY = 600

@@ -29,7 +29,7 @@ from datapath_lab import IMAGE, Lab, run
 from datapath_results import FEW, Measurements, judge
 from install import machine
 from isolation import at_rest, processor, processor_files
-from kbpg.lab.docker import PREFIX
+from kbpg.drills.lab.docker import PREFIX
 from monitored import monitored
 
 WORKLOADS = ("select-only", "simple-update")

@@ -22,8 +22,8 @@ import psycopg
 from install import machine
 from kbpg.credentials.file import complete_credentials
 from kbpg.credentials.file import load as load_credentials
+from kbpg.drills.lab.lab import running_addresses
 from kbpg.inventory.load import load
-from kbpg.lab.lab import running_addresses
 from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
 
 TABLE = "kbpg_bench_vectors"

@@ -11,7 +11,7 @@ import hypothesis
 import pytest
 from pytest_socket import socket_allow_hosts
 
-from kbpg.version import kbpg_version
+from kbpg.common.version import kbpg_version
 
 # An example's duration depends on the machine's load, so there is no deadline. Every run tries the same
 # examples, so that failures are reproducible; `--hypothesis-profile explore` searches for new ones
@@ -37,8 +37,8 @@ os.umask(_umask)
 @functools.cache
 def lab_addresses() -> tuple[str, ...]:
     """Return the addresses of the lab hosts, after starting those that an earlier run left powered off."""
-    from kbpg.lab.docker import docker
-    from kbpg.lab.lab import running_addresses, status
+    from kbpg.drills.lab.docker import docker
+    from kbpg.drills.lab.lab import running_addresses, status
 
     for host in status(LAB).hosts:
         if host.state == "exited":

@@ -14,10 +14,10 @@ from kbpg.cli import console
 from kbpg.cli.app import build_root_command
 from kbpg.cli.former_spellings import to_current_spelling
 from kbpg.cli.options import redact_arguments
+from kbpg.common.errors import KbpgError
+from kbpg.common.phases import FAILPOINT_VARIABLE, failpoint_enabled
+from kbpg.common.prompts import SudoPasswords
 from kbpg.engine.options import Options
-from kbpg.errors import KbpgError
-from kbpg.phases import FAILPOINT_VARIABLE, failpoint_enabled
-from kbpg.prompts import SudoPasswords
 
 GC_THRESHOLD = 500_000
 """New objects between garbage collections. With Python's default, they take a fifth of the time for imports."""

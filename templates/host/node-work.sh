@@ -37,5 +37,5 @@ grep -alE 'startup|checkpointer|-single|-boot|initdb|guard|rewind|pg_basebackup|
         'pgbackrest '*' restore'*) report restore effort ;;
     esac
 done
-# What remains to be copied, from node/rewind.py
+# What remains to be copied, from on_host/node/rewind.py
 grep -F ' kB (' /run/postgresql/pg_rewind.log | tail -n 1

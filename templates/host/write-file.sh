@@ -1,7 +1,7 @@
 #!/bin/sh
 # Replaces a file atomically with standard input. Arguments: PATH SIZE OWNER MODE.
 # The size is checked because a lost connection looks like the end of the input.
-# Syncing the directory makes the rename durable. hosts/durability.py explains the two ways to sync.
+# Syncing the directory makes the rename durable. engine/transport/durability.py explains the two ways to sync.
 set -eu
 umask 077
 t=$(mktemp "$1.XXXXXXXX")

@@ -1,5 +1,5 @@
 {
-  // The chart of database load; history/report/load_page.py supplies its data. Times are seconds since the epoch.
+  // The chart of database load; history/load_page.py supplies its data. Times are seconds since the epoch.
   // Statements and names come from users: add them only as text nodes.
   const WAIT_TYPES = ["CPU", "IO", "Lock", "LWLock", "IPC", "Client", "Other"];
   const MARKS = {

@@ -18,14 +18,14 @@ from tests.fakes.clock import clock  # noqa: F401 (a fixture)
 from tests.fakes.ports import reserved_port
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.wait import Poll
+from kbpg.common.wait import Poll
 
 SSHD = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin:/usr/local/sbin")
 
 
 @dataclass(frozen=True)
 class Settings:
-    """The settings passed to `kbpg.hosts.ssh.connect`."""
+    """The settings passed to `kbpg.engine.transport.ssh.connect`."""
 
     port: int | None
     key: Path | None

@@ -10,11 +10,11 @@ import pytest
 from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.cluster import cache_warming
-from kbpg.errors import HostError
-from kbpg.local import run_in_background
+from kbpg.common.errors import HostError
+from kbpg.common.local import run_in_background
+from kbpg.common.wait import Poll
 from kbpg.on_host.node import table_statistics
 from kbpg.on_host.node.adapter.node import Node
-from kbpg.wait import Poll
 
 ROWS = "select generate_series(1, 40000) n"
 ANALYZED = (

@@ -7,8 +7,8 @@ from tests.contract.test_incident_queries import connect
 from tests.unit.logs.test_log_parsing import PATRONI, SERVER, entries
 
 from kbpg.cluster.startup import FailedStartsFact
+from kbpg.engine.transport.host import Output
 from kbpg.health.queries import _LOG_MARKER, LogsFact
-from kbpg.hosts.host import Output
 from kbpg.on_host.log_parsing.formats import LOG_LINE_PREFIX
 
 TEXTS = [

@@ -11,12 +11,12 @@ from tests.fakes.history_hosts import new_host, read  # noqa: F401 (a fixture)
 from tests.migration.servers import Node, give_to_server
 
 from kbpg.capabilities.history.statements import sum_variants
+from kbpg.common.wait import Poll
 from kbpg.on_host.history.messages import StatementFilter
 from kbpg.on_host.history.model import TimeRange
 from kbpg.on_host.history.recorder import Recorder, Recording
 from kbpg.on_host.history.source import APPLICATION_NAME, Source
 from kbpg.on_host.protocol import AgentError
-from kbpg.wait import Poll
 
 OPTIONS = "-c shared_preload_libraries=pg_stat_statements -c max_prepared_transactions=1"
 ALWAYS = TimeRange(0, 1 << 40)

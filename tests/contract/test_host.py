@@ -14,10 +14,10 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.waiting import HANG_TIMEOUT
 
+from kbpg.common.errors import CommandFailed, LockHeld
 from kbpg.engine.lock import HostLocks
-from kbpg.errors import CommandFailed, LockHeld
-from kbpg.hosts.host import Output, Writer
-from kbpg.hosts.ssh import SshHost, connect
+from kbpg.engine.transport.host import Output, Writer
+from kbpg.engine.transport.ssh import SshHost, connect
 
 
 @dataclass(frozen=True)

@@ -6,8 +6,8 @@ import psycopg
 import pytest
 from tests.contract.postgresql import servers  # noqa: F401 (a fixture)
 
+from kbpg.common.wait import Poll
 from kbpg.health import incident_queries as queries
-from kbpg.wait import Poll
 
 
 def connect(running):

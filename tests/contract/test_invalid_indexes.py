@@ -6,8 +6,8 @@ import psycopg
 import pytest
 from tests.contract.test_incident_queries import connect, session  # noqa: F401 (a fixture)
 
+from kbpg.common.wait import Poll
 from kbpg.services.invalid_indexes import BUILD_SETTINGS, INVALID_INDEXES_QUERY, parse_invalid_indexes
-from kbpg.wait import Poll
 
 TABLE = '"a USING b"'
 COUNT_INVALID = "select count(*) from pg_index where not indisvalid"

@@ -6,7 +6,7 @@ import psycopg
 from tests.contract.postgresql import servers  # noqa: F401 (a fixture)
 from tests.fakes.small_cluster import context, knowing
 
-from kbpg.resources.locked_roles import LockedRoles, RuleMarkers
+from kbpg.steps.resources.locked_roles import LockedRoles, RuleMarkers
 
 
 def converge(resource, session):

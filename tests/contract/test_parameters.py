@@ -16,7 +16,7 @@ from tests.fakes.ports import reserved_port
 from tests.fakes.small_cluster import context
 from tests.migration.servers import Node, give_to_server, programs
 
-from kbpg.hosts import sql
+from kbpg.engine.transport import sql
 from kbpg.inventory.parameter_effects import EFFECTS, Sessions, find_consequence
 from kbpg.inventory.services import MANAGED_PARAMETERS
 from kbpg.on_host.history.source import Source

@@ -2,9 +2,9 @@
 
 from tests.contract.test_incident_queries import connect
 
+from kbpg.common.wait import Poll
 from kbpg.services.alter_system import OVERRIDES_QUERY, parse_overrides
 from kbpg.services.temp_files import TempFilesFact
-from kbpg.wait import Poll
 
 
 def temp_files(session):

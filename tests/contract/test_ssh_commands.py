@@ -23,12 +23,12 @@ from tests.contract.conftest import Sshd, start_sshd, stop
 from tests.fakes.clock import Clock
 from tests.fakes.waiting import HANG_TIMEOUT, until
 
+from kbpg.common.errors import CommandFailed, CommandTimeout, ConnectionLost, HostError
+from kbpg.common.secret import Secret
 from kbpg.engine.journal import Journal, Redactor
-from kbpg.errors import CommandFailed, CommandTimeout, ConnectionLost, HostError
-from kbpg.hosts import connection
-from kbpg.hosts import host as atomic
-from kbpg.hosts.ssh import SshHost, connect
-from kbpg.secret import Secret
+from kbpg.engine.transport import connection
+from kbpg.engine.transport import host as atomic
+from kbpg.engine.transport.ssh import SshHost, connect
 
 
 @dataclass(frozen=True)

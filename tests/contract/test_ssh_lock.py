@@ -15,17 +15,17 @@ import pytest
 from tests.contract.conftest import Sshd
 from tests.fakes.waiting import HANG_TIMEOUT, until
 
+from kbpg.common.errors import HostError, LockHeld, LockLost
 from kbpg.engine.lock import HostLocks, LockTaken
-from kbpg.errors import HostError, LockHeld, LockLost
-from kbpg.hosts.host import journaled_change
-from kbpg.hosts.ssh import SshHost, connect
+from kbpg.engine.transport.host import journaled_change
+from kbpg.engine.transport.ssh import SshHost, connect
 
 HOLDER = """
 import json, sys
 from pathlib import Path
 from types import SimpleNamespace
 from kbpg.engine.lock import HostLocks
-from kbpg.hosts.ssh import connect
+from kbpg.engine.transport.ssh import connect
 
 settings = json.loads(sys.argv[1])
 settings |= {"key": Path(settings["key"]), "known_hosts": Path(settings["known_hosts"])}

@@ -21,8 +21,8 @@ from tests.contract.conftest import Sshd, make_key, start_sshd, stop
 from tests.fakes.ports import reserved_port
 from tests.fakes.waiting import HANG_TIMEOUT, until
 
-from kbpg.errors import AccessDenied, HostKeyError, Unreachable
-from kbpg.hosts.ssh import SshHost, connect
+from kbpg.common.errors import AccessDenied, HostKeyError, Unreachable
+from kbpg.engine.transport.ssh import SshHost, connect
 from kbpg.inventory.hosts import Ssh
 
 

@@ -12,8 +12,8 @@ from tests.contract.conftest import require_sshd, start_sshd, stop
 from tests.contract.test_ssh_sudo_password import Screen
 
 from kbpg.engine.lock import HostLocks
-from kbpg.hosts.attached import run_attached, run_in_terminal
-from kbpg.hosts.ssh import SshHost, connect
+from kbpg.engine.transport.attached import run_attached, run_in_terminal
+from kbpg.engine.transport.ssh import SshHost, connect
 
 SHELLS = ("bash", "dash", "zsh", "tcsh", "csh", "fish", "ksh")
 NASTY = ["", " ", "a b", "'", '"', "\\", "$HOME", "`id`", "*", "~", "!x", "ü€", "a\nb", "-n", ";", "#", "%s"]

@@ -12,9 +12,9 @@ from tests.contract.conftest import Settings, make_key
 from tests.fakes.ports import reserved_port
 from tests.fakes.waiting import HANG_TIMEOUT
 
+from kbpg.common.errors import AccessDenied, CommandTimeout, Unreachable
 from kbpg.engine.lock import HostLocks
-from kbpg.errors import AccessDenied, CommandTimeout, Unreachable
-from kbpg.hosts.ssh import SshHost, connect
+from kbpg.engine.transport.ssh import SshHost, connect
 
 pytestmark = pytest.mark.docker
 

@@ -19,13 +19,13 @@ from tests.contract.conftest import Settings, make_key, require_sshd, stop, wait
 from tests.fakes.ports import reserved_port
 from tests.fakes.waiting import HANG_TIMEOUT
 
+from kbpg.common.errors import AccessDenied, CommandFailed, CommandTimeout, HostError
+from kbpg.common.prompts import Prompter, SudoPasswords
+from kbpg.common.secret import Secret
 from kbpg.engine.lock import HostLocks
-from kbpg.errors import AccessDenied, CommandFailed, CommandTimeout, HostError
-from kbpg.hosts.attached import run_attached, run_in_terminal
-from kbpg.hosts.command import Terminal
-from kbpg.hosts.ssh import SshHost, connect
-from kbpg.prompts import Prompter, SudoPasswords
-from kbpg.secret import Secret
+from kbpg.engine.transport.attached import run_attached, run_in_terminal
+from kbpg.engine.transport.command import Terminal
+from kbpg.engine.transport.ssh import SshHost, connect
 
 PASSWORD = "it's a $ecret \\ wörd"
 OTHER = "the other one"

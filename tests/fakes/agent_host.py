@@ -5,9 +5,9 @@ import struct
 from dataclasses import asdict, replace
 from datetime import UTC, datetime, timedelta
 
+from kbpg.common.wal import DEFAULT_SEGMENT_SIZE, Fork, History, segment_name, segment_number
 from kbpg.on_host.backup import host
 from kbpg.on_host.backup.catalog import SeenBackup
-from kbpg.wal import DEFAULT_SEGMENT_SIZE, Fork, History, segment_name, segment_number
 
 NOON = datetime(2026, 12, 24, 12, tzinfo=UTC)
 SIZE = DEFAULT_SEGMENT_SIZE

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from kbpg.common.secret import Secret
 from kbpg.credentials.certificate_store import LeafCertificate, Pki
 from kbpg.inventory.model import Inventory
-from kbpg.secret import Secret
 
 
 def placeholders(inventory: Inventory) -> Pki:

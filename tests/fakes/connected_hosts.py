@@ -3,9 +3,9 @@
 from tests.fakes.fake_host import FakeDirectory, FakeHost
 from tests.fakes.small_cluster import DATABASES, PROXIES
 
-from kbpg.errors import Unreachable
-from kbpg.hosts.host import Output
-from kbpg.hosts.trust import Trust
+from kbpg.common.errors import Unreachable
+from kbpg.engine.transport.host import Output
+from kbpg.engine.transport.trust import Trust
 from kbpg.services.files import NOT_FOUND_STATUS, FileFact
 
 
@@ -29,5 +29,5 @@ def connect_fake_hosts(monkeypatch):
             host.trust = Trust.from_inventory(inventory)
         return dict(hosts), {name: Unreachable(name, "timed out") for name in names if name not in hosts}
 
-    monkeypatch.setattr("kbpg.session.opening.connect_all", connect_all)
+    monkeypatch.setattr("kbpg.cli.session.opening.connect_all", connect_all)
     return hosts

@@ -8,8 +8,8 @@ from functools import cache
 
 import pytest
 
-from kbpg import phases
-from kbpg.phases import Phase
+from kbpg.common import phases
+from kbpg.common.phases import Phase
 
 _list_failpoints = cache(phases.list_failpoints)
 

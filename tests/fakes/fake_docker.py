@@ -17,14 +17,14 @@ from tests.fakes.fake_host import Answer, FakeDirectory, FakeHost, UnsupportedBy
 
 from kbpg.capabilities.backup.services.backup_state import BackupStateFact
 from kbpg.capabilities.backup.services.pgbackrest import CONFIG_FILE, SecretsFact
-from kbpg.hosts.host import Output
-from kbpg.resources.connection_budget import DirectClientsFact
-from kbpg.resources.container import MemoryCgroupFact
-from kbpg.resources.files import DirectoryFact
-from kbpg.resources.userlist import Userlist, UserlistFact
+from kbpg.engine.transport.host import Output
 from kbpg.services.docker import ContainersFact, ImagesFact
 from kbpg.services.files import SECRET_DIGEST_KEY, FileFact
 from kbpg.services.machine import HardwareFact, SystemFact
+from kbpg.steps.resources.connection_budget import DirectClientsFact
+from kbpg.steps.resources.container import MemoryCgroupFact
+from kbpg.steps.resources.files import DirectoryFact
+from kbpg.steps.resources.userlist import Userlist, UserlistFact
 
 REPEATED = ("label", "security-opt", "log-opt", "tmpfs", "volume", "ulimit", "cap-drop", "cap-add")
 STARTED = itertools.count()

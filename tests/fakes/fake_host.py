@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 from typing import Any
 
-from kbpg.errors import CommandFailed, HostError
-from kbpg.hosts.host import DEFAULT_TIMEOUT, RELEASE_TIMEOUT, Output, ShellQuery, Writer
-from kbpg.hosts.settings import HeldLock
-from kbpg.hosts.tunnel import PortForward
+from kbpg.common.errors import CommandFailed, HostError
+from kbpg.engine.transport.host import DEFAULT_TIMEOUT, RELEASE_TIMEOUT, Output, ShellQuery, Writer
+from kbpg.engine.transport.settings import HeldLock
+from kbpg.engine.transport.tunnel import PortForward
 from kbpg.services.path_mtu import PathMtuFact
 
 Program = Callable[["FakeHost", Sequence[str], bytes], Output]

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import psycopg
 
-from kbpg.hosts import sql
+from kbpg.engine.transport import sql
 from kbpg.inventory.pooler_processes import pooler_processes
 from kbpg.services import pgbouncer
 

@@ -31,6 +31,8 @@ from kbpg.cluster.assessment.host_promises import list_services
 from kbpg.cluster.assessment.log_promise import LogTail, LogTailFact
 from kbpg.cluster.assessment.queries import PostgresStatus, ReplicationConnection
 from kbpg.cluster.assessment.write_promise import WriteObstaclesFact, pooled_sessions
+from kbpg.common.errors import HostError
+from kbpg.common.secret import Secret
 from kbpg.credentials import scram
 from kbpg.credentials.certificate_store import StoredCertificates
 from kbpg.credentials.file import ParsedCredentialsFile
@@ -38,7 +40,6 @@ from kbpg.credentials.model import generate, generate_password
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore, LoginRejected, NotKnown, RestFact, SqlFact
 from kbpg.engine.model import ABSENT, CLUSTER, CONTROLLER, Resource
-from kbpg.errors import HostError
 from kbpg.health.collect import snapshot_queries
 from kbpg.health.diagnose import Diagnosis, run_checks
 from kbpg.health.incident_queries import DiskContentsFact
@@ -57,21 +58,6 @@ from kbpg.health.snapshot import Snapshot
 from kbpg.inventory import load
 from kbpg.on_host.backup.verdict import BACKUPS, LAST_SEGMENT, Verdict
 from kbpg.on_host.history.settings import RecorderStatus
-from kbpg.resources.adoption import AdoptionCheck
-from kbpg.resources.connection_budget import DirectClientsFact
-from kbpg.resources.container import Container, ContainerSpec, LoadedConfiguration, MemoryCgroupFact
-from kbpg.resources.files import DataDirectory, DataDirectoryFact, Directory, DirectoryFact, File, ListingFact
-from kbpg.resources.firewall import LoadedRules, RulesFact, UnitFact, UnitState
-from kbpg.resources.grants import privileges_in_version
-from kbpg.resources.identity import RemovedFile, immutable_ports
-from kbpg.resources.live_restore import DaemonFile, DaemonFileFact
-from kbpg.resources.ownership import ForeignFileFact
-from kbpg.resources.patroni import desired_configuration
-from kbpg.resources.preflight import PortsFact, PortsInUse
-from kbpg.resources.system import SysctlFact
-from kbpg.resources.userlist import AuthUserEntry, UserlistFact
-from kbpg.resources.virtual_ip import AddressUserFact
-from kbpg.secret import Secret
 from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact
 from kbpg.services.container_files import WithoutDocker
 from kbpg.services.damaged_pages import LoggedPagesFact
@@ -113,6 +99,27 @@ from kbpg.services.templates import render
 from kbpg.services.virtual_ip import AddressesFact, ClientQueryFact, OtherHolderFact, ReachableFact
 from kbpg.services.volumes import MissingVolumesFact
 from kbpg.steps.images import patroni_image, proxy_images
+from kbpg.steps.resources.adoption import AdoptionCheck
+from kbpg.steps.resources.connection_budget import DirectClientsFact
+from kbpg.steps.resources.container import Container, ContainerSpec, LoadedConfiguration, MemoryCgroupFact
+from kbpg.steps.resources.files import (
+    DataDirectory,
+    DataDirectoryFact,
+    Directory,
+    DirectoryFact,
+    File,
+    ListingFact,
+)
+from kbpg.steps.resources.firewall import LoadedRules, RulesFact, UnitFact, UnitState
+from kbpg.steps.resources.grants import privileges_in_version
+from kbpg.steps.resources.identity import RemovedFile, immutable_ports
+from kbpg.steps.resources.live_restore import DaemonFile, DaemonFileFact
+from kbpg.steps.resources.ownership import ForeignFileFact
+from kbpg.steps.resources.patroni import desired_configuration
+from kbpg.steps.resources.preflight import PortsFact, PortsInUse
+from kbpg.steps.resources.system import SysctlFact
+from kbpg.steps.resources.userlist import AuthUserEntry, UserlistFact
+from kbpg.steps.resources.virtual_ip import AddressUserFact
 from kbpg.steps.s00_credentials import CredentialsFact, StoredFact
 
 INVENTORY = """\

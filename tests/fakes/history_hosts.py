@@ -5,7 +5,7 @@ import json
 import pytest
 
 from kbpg.capabilities.history.reader import History
-from kbpg.errors import HostError
+from kbpg.common.errors import HostError
 from kbpg.on_host.codec import to_json
 from kbpg.on_host.history import store
 from kbpg.on_host.history.commands import build_handlers

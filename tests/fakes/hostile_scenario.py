@@ -11,15 +11,15 @@ from hypothesis import assume
 from hypothesis import strategies as st
 from tests.fakes import hostile
 
+from kbpg.common.errors import CredentialsError, InventoryError
+from kbpg.common.secret import Secret
 from kbpg.credentials.file import parse as parse_credentials
 from kbpg.credentials.file import render as render_credentials
 from kbpg.credentials.model import PASSWORDS, Credentials, ExtraSecrets, generate
-from kbpg.errors import CredentialsError, InventoryError
-from kbpg.hosts.trust import TlsState
+from kbpg.engine.transport.trust import TlsState
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import RESERVED_DATABASES, RESERVED_ROLES
-from kbpg.secret import Secret
 from kbpg.services import patroni, postgres
 from kbpg.services.templates import render
 

@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 
 
 class LocalHost:

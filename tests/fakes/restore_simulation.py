@@ -16,8 +16,8 @@ from tests.fakes.small_cluster import DATABASES
 
 from kbpg.capabilities.backup.operations import restore, restore_copy, restore_stop
 from kbpg.capabilities.backup.operations.restore_placement import DiskSpace
-from kbpg.errors import HostError
-from kbpg.hosts.host import Output
+from kbpg.common.errors import HostError
+from kbpg.engine.transport.host import Output
 from kbpg.on_host.backup import datadirs, messages
 from kbpg.on_host.backup import host as agent_host
 from kbpg.on_host.backup.commands import HANDLERS

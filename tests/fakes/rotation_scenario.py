@@ -23,29 +23,29 @@ from tests.fakes.fake_host import FakeDirectory, FakeHost
 from tests.fakes.small_cluster import DATABASES, HOSTS, PROXIES
 
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.cli.session import Session, read_context
 from kbpg.cluster import pooler_pause
+from kbpg.common.secret import Secret
 from kbpg.credentials import certificate_store, scram
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.file import parse, render, write
 from kbpg.credentials.model import ExtraSecrets, all_secrets, generate
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
-from kbpg.hosts import rest, sql
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import Output
-from kbpg.hosts.settings import NullRecorder
-from kbpg.hosts.sql import Login
+from kbpg.engine.transport import rest, sql
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.host import Output
+from kbpg.engine.transport.settings import NullRecorder
+from kbpg.engine.transport.sql import Login
 from kbpg.inventory.load import load as load_inventory
 from kbpg.operations import password_verification, raft_password
-from kbpg.resources import rolling
-from kbpg.secret import Secret
 from kbpg.services import pgbouncer, raft, templates
 from kbpg.services.data_directory import DataFact
 from kbpg.services.layout import POOLER_USER, host_paths
 from kbpg.services.machine import DiskFact
 from kbpg.services.running_config import PatroniInUseFact, WrittenSecretsFact
-from kbpg.session import Session, read_context
 from kbpg.steps.images import patroni_image, proxy_images
+from kbpg.steps.resources import rolling
 from kbpg.steps.rotation import ALL_ROTATION_STEPS
 
 INVENTORY = f"""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.hosts.host import Output, ScriptOutput, ShellQuery, compose_script
+from kbpg.engine.transport.host import Output, ScriptOutput, ShellQuery, compose_script
 
 
 def answers_of(

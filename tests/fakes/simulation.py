@@ -15,7 +15,7 @@ from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import NodeFact, NodeStatus

@@ -21,9 +21,9 @@ from kbpg.capabilities.migration.services.state import read_state_files, serving
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.capabilities.sites.cluster import SiteCluster
 from kbpg.capabilities.sites.state import SiteReport
+from kbpg.common.errors import Refused
 from kbpg.engine.context import Context
 from kbpg.engine.options import Options
-from kbpg.errors import Refused
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.load import load
 

@@ -9,14 +9,14 @@ from tests.fakes.certificates import placeholders
 from tests.fakes.fake_host import FakeFile, FakeHost
 
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.common.secret import Secret
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact
 from kbpg.engine.model import ABSENT, Change, Impact, Placed, Resource, Runtime, Stage, Step, Want
 from kbpg.engine.run import Run
-from kbpg.hosts.host import DEFAULT_TIMEOUT, Output, ShellQuery, Writer
+from kbpg.engine.transport.host import DEFAULT_TIMEOUT, Output, ShellQuery, Writer
 from kbpg.inventory.load import parse
-from kbpg.secret import Secret
 
 DATABASES = ("db-1", "db-2", "db-3")
 PROXIES = ("px-1", "px-2")

@@ -24,16 +24,16 @@ from kbpg.__main__ import run_command_line
 from kbpg.capabilities.sites.state import SiteReport
 from kbpg.capabilities.sites.status import STATUS
 from kbpg.cli.apply import apply_steps
+from kbpg.cli.session import open_session
+from kbpg.common.errors import NotConverged, Refused, Unreachable
 from kbpg.engine.model import Step
+from kbpg.engine.needs import Access
 from kbpg.engine.run import Run
-from kbpg.errors import NotConverged, Refused, Unreachable
-from kbpg.hosts.host import Output
-from kbpg.hosts.trust import Trust
-from kbpg.needs import Access
+from kbpg.engine.transport.host import Output
+from kbpg.engine.transport.trust import Trust
 from kbpg.operations.fence import FencePlan
 from kbpg.services.consensus_record import ConsensusRecord
 from kbpg.services.files import FileFact
-from kbpg.session import open_session
 from kbpg.steps import s00_credentials
 
 STATE = "/opt/keybuzz/kbpg"
@@ -78,7 +78,7 @@ class TroubledCluster:
     def _patch(self, monkeypatch):
         use_steps(monkeypatch, STEPS)
         replacements = {
-            "session.opening.connect_all": self._connect,
+            "cli.session.opening.connect_all": self._connect,
             "cli.session_setup.open_session": self._open_session,
             "cli.credentials.open_session": self._open_session,
             "cli.replace_ca.apply_steps": self._apply_steps,

@@ -9,13 +9,13 @@ from typing import Any
 
 from tests.fakes.health_scenario import CREDENTIALS, Scenario
 
+from kbpg.cli.report.acceptance import build_report
+from kbpg.common.secret import Secret
 from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.health.acceptance import access, cluster
 from kbpg.health.acceptance.check import AcceptanceCheck, CheckOutcome, CheckResult, CheckVerdict
 from kbpg.health.acceptance.run import ALL_CHECKS, ValidationResult, run_checks
 from kbpg.health.acceptance.subject import AcceptanceSubject, HaproxyVersionFact, make_pgbouncer_config_fact
-from kbpg.report.acceptance import build_report
-from kbpg.secret import Secret
 
 READ = {
     *("nodes", "leader", "synchronous", "rest", "raft", "health", "extension"),

@@ -5,9 +5,9 @@ from dataclasses import dataclass, replace
 
 from tests.fakes.agent_host import SIZE, at, backup, segment
 
+from kbpg.common.wal import Fork, History
 from kbpg.on_host.backup.catalog import Catalog, Cutover, Position
 from kbpg.on_host.backup.planner import Planner, WalRecord
-from kbpg.wal import Fork, History
 
 RECORD = 64
 """The length of every WAL record."""

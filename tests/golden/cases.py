@@ -6,18 +6,18 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.common.secret import Secret
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context
-from kbpg.hosts.trust import TLS_DIRECTORY, TlsState
+from kbpg.engine.transport.trust import TLS_DIRECTORY, TlsState
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
-from kbpg.resources import firewall
-from kbpg.secret import Secret
 from kbpg.services import patroni, postgres
 from kbpg.services.templates import render
 from kbpg.steps.node import tls_file_contents
+from kbpg.steps.resources import firewall
 from kbpg.steps.s03_haproxy import SCRIPTS
 
 HERE = Path(__file__).parent

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 
 from tests.fakes.small_cluster import context
 
-from kbpg.lab.images import configured_ca_bundle
+from kbpg.drills.lab.images import configured_ca_bundle
 from kbpg.services.layout import patroni_image_name
 from kbpg.steps.images import PROMETHEUS_IMAGE, prometheus_image
 

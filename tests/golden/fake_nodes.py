@@ -6,7 +6,7 @@ from pathlib import Path
 from tests.golden.containers import PATRONI_IMAGE, container, docker, log
 from tests.golden.test_leaderless import HAPROXY
 
-from kbpg.hosts.trust import TlsState
+from kbpg.engine.transport.trust import TlsState
 from kbpg.services.templates import render
 from kbpg.steps.images import HAPROXY_IMAGE
 from kbpg.steps.s03_haproxy import RELOAD, SAVE_SERVER_STATE, SCRIPTS

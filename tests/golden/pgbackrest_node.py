@@ -15,8 +15,8 @@ from tests.golden.containers import PATRONI_IMAGE, container, docker
 from tests.lab.backups import until
 
 from kbpg.capabilities.backup.services.pgbackrest import AGENT_ZIP, CONFIG_FILE, render_backup_files
+from kbpg.common.secret import Secret
 from kbpg.inventory.backup import TESTED_PGBACKREST
-from kbpg.secret import Secret
 
 HOST, SFTP = 1, 2
 """The numbers of the repositories."""

@@ -15,21 +15,21 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context
 from tests.golden.containers import PATRONI_IMAGE, container, docker, wait_for
 
+from kbpg.common.secret import Secret
 from kbpg.engine import gather
 from kbpg.engine.compare import compare
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactStore, SqlFact
 from kbpg.engine.model import CLUSTER, Runtime
-from kbpg.hosts import sql
-from kbpg.hosts.host import Reader
-from kbpg.hosts.sql import Login
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.host import Reader
+from kbpg.engine.transport.sql import Login
 from kbpg.on_host.own_sessions import (
     format_options,
 )
-from kbpg.resources.databases import PrimaryResource
-from kbpg.secret import Secret
 from kbpg.services.patroni import NodeFact
 from kbpg.steps import s05_pgvector
+from kbpg.steps.resources.databases import PrimaryResource
 
 LEADER = DATABASES[0]
 NODE = NodeFact(8008)

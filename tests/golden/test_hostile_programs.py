@@ -26,8 +26,8 @@ from tests.unit.services.test_hostile_files import SPOKEN, checked, routed
 
 from kbpg.credentials import scram
 from kbpg.credentials.model import Credentials
+from kbpg.engine.transport.trust import TlsState
 from kbpg.health.checks import replication
-from kbpg.hosts.trust import TlsState
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE, read_only_database_name
 from kbpg.services import patroni, postgres

@@ -10,11 +10,11 @@ import pytest
 from tests.fakes.small_cluster import context
 from tests.golden.containers import docker
 
-from kbpg.errors import CommandFailed
-from kbpg.hosts.controller import LocalHost
-from kbpg.lab.images import DEBIAN
-from kbpg.resources.image import ImageSpec, build_image
+from kbpg.common.errors import CommandFailed
+from kbpg.drills.lab.images import DEBIAN
+from kbpg.engine.transport.controller import LocalHost
 from kbpg.steps.images import patroni_image, pgbouncer_image
+from kbpg.steps.resources.image import ImageSpec, build_image
 
 pytestmark = pytest.mark.docker
 

@@ -9,11 +9,11 @@ import pytest
 from tests.golden.containers import PATRONI_IMAGE, run
 from tests.golden.real_cluster import RealCluster, cluster, server
 
-from kbpg.errors import HostError
-from kbpg.hosts.host import Output
-from kbpg.resources.databases import VECTOR_DISTANCE_QUERY
-from kbpg.resources.locales import LocalesFact
-from kbpg.wait import Poll
+from kbpg.common.errors import HostError
+from kbpg.common.wait import Poll
+from kbpg.engine.transport.host import Output
+from kbpg.steps.resources.databases import VECTOR_DISTANCE_QUERY
+from kbpg.steps.resources.locales import LocalesFact
 
 __all__ = ["cluster", "server"]
 

@@ -8,7 +8,7 @@ from tests.golden.pgbackrest_node import HOST, SFTP, image, running_node
 from tests.lab.backups import until
 
 from kbpg.capabilities.backup.resources.version import SERVICE_VERSION
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.backup import TESTED_PGBACKREST
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(900)]

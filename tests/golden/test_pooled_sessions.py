@@ -13,11 +13,11 @@ import pytest
 from tests.fakes.small_cluster import context
 from tests.golden.containers import PATRONI_IMAGE, container, docker, log
 
-from kbpg.hosts.trust import TlsState
-from kbpg.resources.userlist import UNMATCHABLE_VERIFIER
+from kbpg.common.wait import Poll
+from kbpg.engine.transport.trust import TlsState
 from kbpg.services.templates import render
 from kbpg.steps.images import PGBOUNCER_IMAGE
-from kbpg.wait import Poll
+from kbpg.steps.resources.userlist import UNMATCHABLE_VERIFIER
 
 pytestmark = pytest.mark.docker
 
@@ -168,7 +168,7 @@ def test_role_in_the_userlist_needs_no_auth_query(cluster: Cluster) -> None:
 
 
 def test_an_unmatchable_verifier_locks_a_role_out(cluster: Cluster) -> None:
-    """`resources/userlist.py` writes it instead of removing a role."""
+    """`steps/resources/userlist.py` writes it instead of removing a role."""
     with cluster.pooler("idle") as pooled:
         verifiers = pooled.ask("verifiers")
         assert pooled.know(verifiers) == {"kb_app": 1, "kb_reader": 1}

@@ -6,13 +6,13 @@ import pytest
 from tests.fakes.small_cluster import context
 from tests.golden.containers import container, docker, log, wait_for
 
-from kbpg.hosts.trust import TlsState
+from kbpg.common.wait import Poll
+from kbpg.engine.transport.trust import TlsState
 from kbpg.inventory.pooler_processes import pooler_processes
 from kbpg.services.docker import signal_container_command
 from kbpg.services.templates import render
 from kbpg.steps import s04_pgbouncer
 from kbpg.steps.images import PGBOUNCER_IMAGE
-from kbpg.wait import Poll
 
 pytestmark = pytest.mark.docker
 

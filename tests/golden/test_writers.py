@@ -8,11 +8,11 @@ import pytest
 from tests.fakes.small_cluster import context
 from tests.golden.containers import PATRONI_IMAGE, container, docker, log
 
-from kbpg.hosts.trust import TlsState
+from kbpg.common.wait import Poll
+from kbpg.engine.transport.trust import TlsState
 from kbpg.services.templates import render
 from kbpg.steps.images import HAPROXY_IMAGE
 from kbpg.steps.s03_haproxy import SCRIPTS
-from kbpg.wait import Poll
 
 pytestmark = pytest.mark.docker
 

@@ -13,8 +13,8 @@ from tests.lab.harness import Lab
 
 from kbpg.credentials import certificates
 from kbpg.credentials.certificate_store import SubjectAltNames
-from kbpg.lab.images import DEBIAN, ensure_base_images
-from kbpg.lab.lab import NETWORK
+from kbpg.drills.lab.images import DEBIAN, ensure_base_images
+from kbpg.drills.lab.lab import NETWORK
 
 MAJOR = 18
 """The stand-in for PostgreSQL 16 has no LDAP."""

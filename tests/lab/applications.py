@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from tests.fakes.ports import reserved_port
 from tests.lab.harness import killed_on_exit
 
-from kbpg.wait import Poll
+from kbpg.common.wait import Poll
 
 WAGTAIL = """
 import json, os, sys, uuid

@@ -24,8 +24,8 @@ import yaml
 from pytest_socket import socket_allow_hosts
 from tests.conftest import LOOPBACK
 
+from kbpg.drills.lab.lab import status
 from kbpg.inventory.services import DEFAULT_MODE
-from kbpg.lab.lab import status
 from kbpg.services.saved_logs import RETIRED_PREFIX
 
 KBPG = [str(Path(sys.executable).with_name("kbpg"))]

@@ -12,8 +12,8 @@ from dataclasses import replace
 import psycopg
 from tests.lab.harness import DB, PROXIES
 
-from kbpg.lab.docker import NETWORK, docker, inspect
-from kbpg.lab.standin_postgresql import PG16_14, build_pgvector_image
+from kbpg.drills.lab.docker import NETWORK, docker, inspect
+from kbpg.drills.lab.standin_postgresql import PG16_14, build_pgvector_image
 
 SCHEMA = """
 create table orders (id bigint generated always as identity primary key, client int, n int, touched int default 0,

@@ -11,8 +11,8 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from kbpg.drills.lab.docker import docker, inspect
 from kbpg.inventory.load import load
-from kbpg.lab.docker import docker, inspect
 
 ORIGINAL_LABEL = "kbpg.lab-original"
 BREAK_POSTGRESQL = r"""

@@ -9,7 +9,7 @@ from tests.lab.harness import DB
 from tests.lab.migration import SCHEMA, TRACES, Writers
 from tests.lab.sites import describe_first_site, describe_second_site, open_sites
 
-from kbpg.lab.images import ensure_base_images
+from kbpg.drills.lab.images import ensure_base_images
 
 UPGRADE = ("upgrade", "--to", "18")
 REPLICA = PROXY

@@ -8,9 +8,9 @@ from contextlib import suppress
 from tests.lab.backups import PROXY, REPOSITORY_HOST, BackupCluster, until
 from tests.lab.harness import DB, Lab, host_addresses
 
+from kbpg.drills.lab.lab import STANDBY_INVENTORY
+from kbpg.drills.lab.standby import HOSTS, write_inventories
 from kbpg.inventory.load import load
-from kbpg.lab.lab import STANDBY_INVENTORY
-from kbpg.lab.standby import HOSTS, write_inventories
 
 STANDBY_HOSTS = (*HOSTS["db"], *HOSTS["proxies"])
 

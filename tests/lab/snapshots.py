@@ -20,7 +20,7 @@ from tests.conftest import LAB
 from tests.lab.harness import DB, HOSTS, PROXIES, Lab
 from tests.plugins.results import fingerprint
 
-from kbpg.lab.docker import inspect
+from kbpg.drills.lab.docker import inspect
 
 BACKUP = {"repositories": [{"type": "host"}], "restore_test_every": 0}
 TABLESPACES = "/srv/tablespaces"

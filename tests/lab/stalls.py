@@ -9,7 +9,7 @@ from pathlib import Path
 import psycopg
 from tests.lab.harness import ENVIRONMENT, KBPG, Diagnosis
 
-from kbpg.local import load_host_script
+from kbpg.common.local import load_host_script
 
 DATA = "/opt/keybuzz/postgres/data"
 

@@ -10,10 +10,10 @@ import psycopg
 import pytest
 from tests.migration.servers import LiveImport, call, on_target, refusal
 
-from kbpg import meter
+from kbpg.common import meter
+from kbpg.common.wait import Poll
 from kbpg.on_host.migration import checksums, comparison_progress, messages, snapshots
 from kbpg.on_host.migration.apply_pause import ApplyPause
-from kbpg.wait import Poll
 
 SCHEMA = """
 create table busy (id serial primary key, n int default 0);

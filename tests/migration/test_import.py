@@ -4,7 +4,7 @@ import psycopg
 import pytest
 from tests.migration.servers import LiveImport, refusal
 
-from kbpg.wait import Poll
+from kbpg.common.wait import Poll
 
 TENANTS = """
 create role tenants; create role alice login password 'x' in role tenants; create role outsider login;

@@ -20,6 +20,7 @@ from kbpg.capabilities.advice.health.invalid_indexes import find_invalid_indexes
 from kbpg.capabilities.advice.health.missing_indexes import find_missing_indexes
 from kbpg.capabilities.advice.health.recall import RecallRequest, measure_recall
 from kbpg.capabilities.advice.output import report_to_json
+from kbpg.common.local import DEFAULT_INVENTORY
 from kbpg.drills import database as drill_database
 from kbpg.drills.workload import INSERT_SQL, LAST_ROW_SQL
 from kbpg.health.acceptance.access import LOGIN_QUERY
@@ -28,13 +29,12 @@ from kbpg.health.checks.sessions import terminate_command
 from kbpg.health.checks.wraparound import widen_command
 from kbpg.health.incident_queries import SEQUENCES_QUERY, UsedSequence
 from kbpg.inventory.types import DRILL_DATABASE
-from kbpg.local import DEFAULT_INVENTORY
 from kbpg.on_host.as_owner import as_owner
 from kbpg.on_host.migration import checksums, messages
 from kbpg.on_host.own_sessions import format_options
 from kbpg.operations.attach import superuser_psql_command
-from kbpg.resources import databases
 from kbpg.services.psql_command import kbpg_psql_command
+from kbpg.steps.resources import databases
 
 REPLICABLE = f"""{owner_code.SCHEMA}
 alter table owner_code.items disable row level security, enable trigger on_write,

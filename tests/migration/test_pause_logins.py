@@ -18,13 +18,13 @@ from tests.migration.servers import AS_OWNER, Node, give_to_server
 from kbpg.cluster.pool_freeze import PoolFreeze
 from kbpg.cluster.pooler_pause import PgBouncerControl
 from kbpg.cluster.process_pause import ProcessPause
-from kbpg.errors import HostError
-from kbpg.hosts import sql
+from kbpg.common.errors import HostError
+from kbpg.common.wait import Poll
+from kbpg.engine.transport import sql
 from kbpg.inventory.model import OwnDatabase
 from kbpg.inventory.pooler_processes import PoolerProcess
 from kbpg.services.pgbouncer import ProcessConsole, fetch_show_rows
 from kbpg.services.templates import render
-from kbpg.wait import Poll
 
 CONFIGURATION = """
 {databases}

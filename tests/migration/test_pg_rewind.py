@@ -13,10 +13,10 @@ from unittest.mock import Mock
 import pytest
 from tests.migration.servers import AS_OWNER, Node, give_to_server, programs
 
-from kbpg import wal
+from kbpg.common import wal
+from kbpg.common.wait import Poll
 from kbpg.on_host.node import rewind, rewind_relay
 from kbpg.on_host.node.rewind_files import SOURCE_FILES_QUERY, SavedWal
-from kbpg.wait import Poll
 
 RETAINED = 40
 """Segments of 1 MB."""

@@ -6,7 +6,7 @@ import psycopg
 import pytest
 from tests.migration.servers import on_target, refusal
 
-from kbpg import meter
+from kbpg.common import meter
 from kbpg.on_host.migration import checksums
 
 SCHEMA = """

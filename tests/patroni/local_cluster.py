@@ -17,7 +17,7 @@ import pytest
 from tests.fakes.ports import reserved_port
 from tests.migration.servers import programs
 
-from kbpg.wait import Poll
+from kbpg.common.wait import Poll
 
 NOBODY = 65534
 USER = NOBODY if os.geteuid() == 0 else None

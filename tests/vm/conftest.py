@@ -6,7 +6,7 @@ from tests.lab.harness import DB
 from tests.lab.stalls import DATA
 from tests.vm.guest import BASE, Guest, MixedLab
 
-from kbpg.lab.lab import running_addresses
+from kbpg.drills.lab.lab import running_addresses
 
 VOLUMES = f"""set -e
 mkdir {BASE}; mount /dev/vdb {BASE}

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from tests.lab.harness import Lab
 
-from kbpg.lab.docker import LABEL, NETWORK, PREFIX, ROLE_LABEL, build_image, docker, inspect, lab_id
-from kbpg.lab.lab import SSH_KEY_FILE
+from kbpg.drills.lab.docker import LABEL, NETWORK, PREFIX, ROLE_LABEL, build_image, docker, inspect, lab_id
+from kbpg.drills.lab.lab import SSH_KEY_FILE
 
 IMAGE = "kbpg-lab-vm"
 CONTAINER = f"{PREFIX}vm"

@@ -16,9 +16,9 @@ from pytest_socket import socket_allow_hosts
 from tests.lab.harness import ENVIRONMENT, KBPG, Lab
 from tests.vm.guest import BOOT_ID, Guest
 
-from kbpg.lab.docker import choose_subnet, docker, subnets_in_use
-from kbpg.lab.images import PGVECTOR_VERSION, PYTHON, detect_build_settings, ensure_base_images
-from kbpg.lab.lab import SSH_KEY_FILE, ensure_ssh_key
+from kbpg.drills.lab.docker import choose_subnet, docker, subnets_in_use
+from kbpg.drills.lab.images import PGVECTOR_VERSION, PYTHON, detect_build_settings, ensure_base_images
+from kbpg.drills.lab.lab import SSH_KEY_FILE, ensure_ssh_key
 
 pytestmark = [pytest.mark.docker, pytest.mark.vm, pytest.mark.ordered, pytest.mark.timeout(3600)]
 

@@ -13,7 +13,7 @@ from tests.lab.conftest import lab  # noqa: F401 (a fixture)
 from tests.lab.harness import DB, PROXIES
 from tests.vm.guest import BASE, Guest, MixedLab
 
-from kbpg.lab.lab import running_addresses
+from kbpg.drills.lab.lab import running_addresses
 
 pytestmark = [pytest.mark.lab, pytest.mark.vm, pytest.mark.timeout(3600)]
 

@@ -1,1 +1,1 @@
-
+"""The command line: options, prompts and output."""

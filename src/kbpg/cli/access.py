@@ -18,21 +18,21 @@ from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
+from kbpg.cli.session import Session
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner, runtime_for_session
+from kbpg.cluster.records.outdated import guarded_parts, parts_in_effect
+from kbpg.common.errors import Exit, NotConverged, UsageError, describe_os_error
 from kbpg.credentials import client_certificates
 from kbpg.credentials.client_certificates import ClientCertificate, ClientCertificates
 from kbpg.engine.model import Runtime
+from kbpg.engine.needs import ANY_SITE, NO_SESSION, READ_REACHABLE_HOSTS, Access, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, NotConverged, UsageError, describe_os_error
 from kbpg.inventory.access_rules import certificate_roles, default_database
 from kbpg.inventory.load import load
 from kbpg.inventory.types import RESERVED_ROLES
-from kbpg.needs import ANY_SITE, NO_SESSION, READ_REACHABLE_HOSTS, Access, Needs, Situation
 from kbpg.operations import access
 from kbpg.operations.client_certificates import publish, read_known
-from kbpg.records.outdated import guarded_parts, parts_in_effect
 from kbpg.services.site_changes import SharedChange
-from kbpg.session import Session
 
 app = command_group("Explain the access rules; issue and revoke client certificates.")
 

@@ -12,16 +12,16 @@ from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
+from kbpg.common.errors import Exit
+from kbpg.common.meter import format_duration
+from kbpg.common.text import escape_unprintable
+from kbpg.engine.needs import READ_REACHABLE_HOSTS
 from kbpg.engine.options import Options
-from kbpg.errors import Exit
 from kbpg.health.activity import (
     ActiveSession,
     find_blocking_sessions,
     list_active_sessions,
 )
-from kbpg.meter import format_duration
-from kbpg.needs import READ_REACHABLE_HOSTS
-from kbpg.text import escape_unprintable
 
 app = command_group()
 

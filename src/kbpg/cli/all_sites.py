@@ -11,20 +11,20 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from kbpg.cli.console import Console, Line, Style
+from kbpg.cli.session import UserInteraction, open_session
 from kbpg.cli.session_setup import CONNECT_DEADLINE, peer_options, runtime_for_session
 from kbpg.cluster.combined_sites import await_replay
+from kbpg.common.errors import HostError, KbpgError, NotConverged, Refused
+from kbpg.common.local import format_kbpg_command
 from kbpg.engine.model import Runtime
+from kbpg.engine.needs import READ_FOR_DIAGNOSIS
 from kbpg.engine.options import Options
-from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE
 from kbpg.health.status_hooks import StatusHooks
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.topology import SiteRole
-from kbpg.local import format_kbpg_command
-from kbpg.needs import READ_FOR_DIAGNOSIS
 from kbpg.services.site_changes import SharedChange, clear_pending, record_pending
-from kbpg.session import UserInteraction, open_session
 
 
 @dataclass(frozen=True)

@@ -14,8 +14,8 @@ import typer
 
 from kbpg.cli.declarations import enforce_declarations
 from kbpg.cli.options import add_global_options, add_global_options_recursively
+from kbpg.common.version import kbpg_version
 from kbpg.engine.capability import Capabilities, CommandEntry
-from kbpg.version import kbpg_version
 
 DAILY_COMMANDS = (
     "status",

@@ -20,27 +20,27 @@ from kbpg.cli.apply_run import ApplyRequest, ApplyRun
 from kbpg.cli.console import Console, Line, Style, print_unmasked, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
+from kbpg.cli.session import read_context
+from kbpg.cli.session.unfinished import find_unfinished_on_controller
 from kbpg.cli.session_setup import open_session_with_spinner
 from kbpg.cli.step_preparation import READING_HOSTS_MESSAGE
 from kbpg.cli.uri import FastDetectionOption, FormatOption, require_format
+from kbpg.cluster.records.keeper import OutdatedFiles
+from kbpg.common.errors import CredentialsError, Exit, KbpgError, Refused, UsageError
+from kbpg.common.secret import mask_json_strings
 from kbpg.credentials.certificate_store import require_saved_to_disk
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.context import Context
 from kbpg.engine.model import Impact, Status
+from kbpg.engine.needs import Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
-from kbpg.errors import CredentialsError, Exit, KbpgError, Refused, UsageError
 from kbpg.inventory.document import Loc, validate_identifier
 from kbpg.inventory.edit import Edit, TextChange, append_list_entry, prepare_key_edits
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
-from kbpg.needs import Access, Effect, Needs, Situation
-from kbpg.records.keeper import OutdatedFiles
-from kbpg.secret import mask_json_strings
 from kbpg.services.connection_strings import FORMATS, Endpoint
 from kbpg.services.site_changes import SharedChange
-from kbpg.session import read_context
-from kbpg.session.unfinished import find_unfinished_on_controller
 
 app = command_group()
 

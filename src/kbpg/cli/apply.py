@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from kbpg.cli.apply_run import Applied, ApplyRequest, ApplyRun, RunPhase
 from kbpg.cli.console import Console
+from kbpg.cli.session import Session
 from kbpg.cli.session_setup import open_session_with_spinner
 from kbpg.cli.step_preparation import READING_HOSTS_MESSAGE, StepPreparation
 from kbpg.credentials.certificate_store import require_saved_to_disk
@@ -14,13 +15,12 @@ from kbpg.engine.compare import Report
 from kbpg.engine.facts import Facts
 from kbpg.engine.gather import gather
 from kbpg.engine.model import CONTROLLER
+from kbpg.engine.needs import Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.hosts.address_book import update_address_book
-from kbpg.needs import Access, Effect, Needs, Situation
+from kbpg.engine.transport.address_book import update_address_book
 from kbpg.services import tls_change
 from kbpg.services.consensus_record import is_migration_due
 from kbpg.services.membership import UnlistedHost, find_unlisted_hosts, membership_facts
-from kbpg.session import Session
 
 LAST_SERVICE_STEP = 4
 """The last step that configures services; later steps only use them."""
@@ -99,7 +99,9 @@ def remove_unlisted_hosts(run: ApplyRun) -> None:
 
 def refuse_partial_rename(run: ApplyRun) -> None:
     """Only a full run can change the names in the certificates."""
-    from kbpg.resources.certificate_names import refuse_partial_run_during_rename  # loaded while connecting
+    from kbpg.steps.resources.certificate_names import (
+        refuse_partial_run_during_rename,  # loaded while connecting
+    )
 
     if run.request.partial_name:
         refuse_partial_run_during_rename(run.session.context, run.session.hosts, run.request.partial_name)

@@ -12,10 +12,10 @@ from kbpg.cli.apply import ALL_STEPS_NEEDS, APPLY_ALL_NEEDS, connect_and_apply
 from kbpg.cli.apply_run import Applied, ApplyRequest
 from kbpg.cli.console import Line, Style
 from kbpg.cli.plan import plan_site
+from kbpg.common.errors import Exit, KbpgError
 from kbpg.engine.model import Status, Step
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
-from kbpg.errors import Exit, KbpgError
 from kbpg.inventory.topology import SiteRole
 from kbpg.services.site_changes import WHOLE_INVENTORY, SharedChange, read_pending_changes
 

@@ -11,16 +11,16 @@ from kbpg.cli import output
 from kbpg.cli.console import Console
 from kbpg.cli.output import StepPrinter
 from kbpg.cli.records import run_and_record
+from kbpg.cli.session import Session
 from kbpg.cli.session_setup import confirm_switchover
 from kbpg.cli.step_preparation import StepPreparation
+from kbpg.common.errors import Exit
+from kbpg.common.secret import Secret
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.context import Context
 from kbpg.engine.model import Status, Step
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
-from kbpg.errors import Exit
-from kbpg.secret import Secret
-from kbpg.session import Session
 
 
 @dataclass(frozen=True)

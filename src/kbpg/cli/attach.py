@@ -15,21 +15,21 @@ import typer
 from kbpg.cli.console import Console
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
+from kbpg.cli.session import Session, read_context
 from kbpg.cli.session_setup import open_cli_session
 from kbpg.cli.status import STATUS_CONNECT_DEADLINE
+from kbpg.common.errors import Exit, Refused
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.needs import Access, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, Refused
-from kbpg.hosts.attached import run_attached, run_in_terminal
-from kbpg.hosts.command import STDOUT, Terminal
-from kbpg.needs import Access, Needs, Situation
+from kbpg.engine.transport.attached import run_attached, run_in_terminal
+from kbpg.engine.transport.command import STDOUT, Terminal
 from kbpg.operations import attach as client
 from kbpg.services.patroni import NodeFact, primary_from_facts
-from kbpg.session import Session, read_context
 
 if TYPE_CHECKING:
-    from kbpg.hosts.ssh import SshHost
+    from kbpg.engine.transport.ssh import SshHost
 
 _READ_SIZE = 1 << 15
 

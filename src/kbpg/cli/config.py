@@ -18,21 +18,23 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import CONFIG_SET_LIMIT_HINT, command_group, secrets_in_assignments
 from kbpg.cli.output import StepPrinter, suggested_command
+from kbpg.cli.session import Session
 from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, runtime_for_session
+from kbpg.common.errors import Exit, NotConverged, Refused
+from kbpg.common.secret import Secret
 from kbpg.credentials.certificate_store import require_saved_to_disk
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.context import Context
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Impact, Status
+from kbpg.engine.needs import READ_REACHABLE_HOSTS, Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
 from kbpg.engine.preparation import ExplainUnreachable
 from kbpg.engine.run import Run
-from kbpg.errors import Exit, NotConverged, Refused
 from kbpg.inventory.edit import Edit, SettingChange, parse_assignments, prepare_settings_edit
 from kbpg.inventory.harmful_settings import find_harmful_settings
 from kbpg.inventory.load import parse, read_inventory_bytes
 from kbpg.inventory.model import Inventory
-from kbpg.needs import READ_REACHABLE_HOSTS, Access, Effect, Needs, Situation
 from kbpg.operations import config, standby_first
 from kbpg.operations.config import (
     ApplyResult,
@@ -41,11 +43,9 @@ from kbpg.operations.config import (
     ValueValidation,
     VerificationResult,
 )
-from kbpg.secret import Secret
 from kbpg.services.alter_system import describe_overrides
 from kbpg.services.patroni import max_lag_on_failover
 from kbpg.services.site_changes import SharedChange
-from kbpg.session import Session
 from kbpg.steps import all_steps
 
 app = command_group("Show and change PostgreSQL and Patroni settings.")

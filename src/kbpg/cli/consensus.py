@@ -13,15 +13,17 @@ from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import IgnoreUnfinishedOption, command_group
 from kbpg.cli.output import format_table
+from kbpg.cli.session import Session
+from kbpg.cli.session.unfinished import require_consent_to_ignore
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session, warning_printer
 from kbpg.cluster import consensus_members
+from kbpg.common.errors import Exit, Refused, UsageError
 from kbpg.credentials.model import SERVICE_SECRETS
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, Runtime
+from kbpg.engine.needs import ANY_OUTAGE, ANY_SITE, READ_REACHABLE_HOSTS, Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, Refused, UsageError
 from kbpg.inventory.load import load
-from kbpg.needs import ANY_OUTAGE, ANY_SITE, READ_REACHABLE_HOSTS, Access, Effect, Needs, Situation
 from kbpg.operations import store_rebuild
 from kbpg.operations.consensus import store_operations
 from kbpg.operations.hooks import Recovery, plan_recovery
@@ -31,8 +33,6 @@ from kbpg.operations.store_rebuild import RebuildPlan
 from kbpg.services.consensus_record import find_record
 from kbpg.services.layout import host_paths
 from kbpg.services.quorum import Consensus
-from kbpg.session import Session
-from kbpg.session.unfinished import require_consent_to_ignore
 
 app = command_group("Inspect and repair Patroni's consensus store: Raft or etcd.")
 

@@ -9,13 +9,14 @@ from dataclasses import replace
 from kbpg import steps
 from kbpg.cli.apply_run import ApplyRun, RunPhase
 from kbpg.cli.output import StepPrinter
+from kbpg.cli.session import Session
 from kbpg.cli.session_setup import confirm_switchover, runtime_for_session
+from kbpg.common.errors import KbpgError, Refused
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.model import CLUSTER, Impact, Status
 from kbpg.engine.run import Run
-from kbpg.errors import KbpgError, Refused
 from kbpg.operations.consensus_migration import PREPARATION, Migration
 from kbpg.services.consensus import consensus_store
 from kbpg.services.consensus_record import (
@@ -24,7 +25,6 @@ from kbpg.services.consensus_record import (
     find_record,
     with_store,
 )
-from kbpg.session import Session
 
 
 def session_record(session: Session) -> ConsensusRecord:

@@ -24,11 +24,11 @@ from typing import TYPE_CHECKING, Any, Protocol, TextIO
 
 import typer
 
+from kbpg.common.errors import CredentialsError, Exit, InventoryError, KbpgError, Refused, describe_os_error
+from kbpg.common.prompts import Prompter, running_spinners
+from kbpg.common.secret import Mask, Secret, mask_json_strings
+from kbpg.common.text import escape_controls
 from kbpg.engine.options import Options
-from kbpg.errors import CredentialsError, Exit, InventoryError, KbpgError, Refused, describe_os_error
-from kbpg.prompts import Prompter, running_spinners
-from kbpg.secret import Mask, Secret, mask_json_strings
-from kbpg.text import escape_controls
 
 if TYPE_CHECKING:
     from rich.console import Console as RichConsole

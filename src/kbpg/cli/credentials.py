@@ -23,9 +23,13 @@ from kbpg.cli.console import Console, Line, Style, print_unmasked, require_confi
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import ROTATION_NEEDS_ALL_HOSTS, WithoutLostHostOption, command_group
 from kbpg.cli.output import StepPrinter, format_skipped_hosts
+from kbpg.cli.session import Session, UserInteraction, open_session, read_context
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner
 from kbpg.cluster.combined_sites import await_replay
 from kbpg.cluster.pooler_pause import PauseOptions
+from kbpg.common.errors import CredentialsError, Exit, KbpgError, NotConverged, Refused, UsageError
+from kbpg.common.phases import Progress
+from kbpg.common.secret import MASK, Secret
 from kbpg.credentials import file, rotation, storage
 from kbpg.credentials.file import (
     ParsedCredentialsFile,
@@ -39,22 +43,18 @@ from kbpg.engine.compare import Report
 from kbpg.engine.context import Context
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Runtime, Step
+from kbpg.engine.needs import NO_SESSION, READ_LOST_FILES, Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
 from kbpg.engine.preparation import ExplainUnreachable
 from kbpg.engine.run import Run
-from kbpg.errors import CredentialsError, Exit, KbpgError, NotConverged, Refused, UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.topology import SiteRole
-from kbpg.needs import NO_SESSION, READ_LOST_FILES, Access, Effect, Needs, Situation
 from kbpg.operations import credential_recovery, password_rotation
 from kbpg.operations.consensus import store_operations
 from kbpg.operations.credential_recovery import APP_PASSWORD, RecoveredSecrets
 from kbpg.operations.password_rotation import PasswordRotationPhase, RotatingSite
 from kbpg.operations.raft_password import raft_rotation_blockers
-from kbpg.phases import Progress
-from kbpg.secret import MASK, Secret
 from kbpg.services.site_changes import SharedChange
-from kbpg.session import Session, UserInteraction, open_session, read_context
 from kbpg.steps.rotation import ALL_ROTATION_STEPS, certificate_steps
 
 app = command_group("Show, set, rotate, recover and encrypt passwords, and renew certificates.")

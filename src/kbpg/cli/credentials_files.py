@@ -19,14 +19,14 @@ from kbpg.cli.options import (
     defers_to_subcommand,
 )
 from kbpg.cli.replace_ca import REPLACE_CA_NEEDS, replace_ca
+from kbpg.common.errors import UsageError
+from kbpg.common.local import EncodingError, decode_text
+from kbpg.common.secret import Secret
 from kbpg.credentials import edit, storage
 from kbpg.credentials.model import BACKUP_KEY, EXTERNAL_SECRET_NAMES, NAMES, REQUIRED, ROLE_PASSWORD_PATTERN
+from kbpg.engine.needs import NO_SESSION
 from kbpg.engine.options import Options
-from kbpg.errors import UsageError
 from kbpg.inventory.load import load
-from kbpg.local import EncodingError, decode_text
-from kbpg.needs import NO_SESSION
-from kbpg.secret import Secret
 
 if TYPE_CHECKING:
     from kbpg.credentials.directory import CredentialsDirectory

@@ -12,7 +12,7 @@ import typer
 from kbpg.engine.options import Options
 
 if TYPE_CHECKING:
-    from kbpg.needs import Needs, Situation
+    from kbpg.engine.needs import Needs, Situation
 
 Function = TypeVar("Function", bound=Callable[..., object])
 

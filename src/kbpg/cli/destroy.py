@@ -11,19 +11,19 @@ import typer
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
+from kbpg.cli.session import Session, read_context
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session, runtime_for_session
+from kbpg.common.errors import Refused, UsageError
+from kbpg.common.local import format_kbpg_command
 from kbpg.engine.model import Runtime
+from kbpg.engine.needs import ANY_SITE, Access, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import Refused, UsageError
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.topology import SiteRole
-from kbpg.local import format_kbpg_command
-from kbpg.needs import ANY_SITE, Access, Needs, Situation
 from kbpg.operations import uninstall
 from kbpg.operations.hooks import OperationHooks, SiteIdentity
 from kbpg.operations.uninstall import BeforeRemoval, RemovalOptions, RemovedItems, why_not_destroy
 from kbpg.services.layout import host_paths
-from kbpg.session import Session, read_context
 
 app = command_group()
 

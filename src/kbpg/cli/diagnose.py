@@ -15,22 +15,22 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
 from kbpg.cli.output import StepPrinter, format_count
+from kbpg.cli.session import Session
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session
+from kbpg.common.errors import HostError, Refused
+from kbpg.common.local import format_kbpg_command
 from kbpg.credentials.rotation import RESUME_COMMAND
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import CLUSTER, CONTROLLER, Runtime
+from kbpg.engine.needs import ANY_OUTAGE, READ_FOR_DIAGNOSIS, Access, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import HostError, Refused
 from kbpg.health.batch import LOG_READ_TIMEOUT
 from kbpg.health.diagnose import Diagnosis, diagnose_cluster
 from kbpg.health.finding import Action, Finding, Repair, Severity
 from kbpg.health.repair import RepairAttempt, RepairContext, RepairLoop, RepairVerdict, perform_repair
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE
 from kbpg.inventory.topology import SiteRole
-from kbpg.local import format_kbpg_command
-from kbpg.needs import ANY_OUTAGE, READ_FOR_DIAGNOSIS, Access, Needs, Situation
 from kbpg.services.consensus_record import find_record, record_facts
-from kbpg.session import Session
 from kbpg.steps import all_steps
 
 app = command_with_subcommands()

@@ -16,9 +16,11 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
+from kbpg.cli.report.files import DRILL_FILES, prepare_report_directory, write_report_files
 from kbpg.cli.session_setup import open_session_with_spinner
 from kbpg.cli.soak import DEFAULT_RESTORE_COUNT, SOAK_NEEDS, run_soak
 from kbpg.cli.workloads import WORKLOADS_NEEDS, run_workloads
+from kbpg.common.errors import Exit, KbpgError, Refused, UsageError, describe_os_error
 from kbpg.drills import measurements, undo
 from kbpg.drills import run as running
 from kbpg.drills.catalogue import all_drills
@@ -27,13 +29,11 @@ from kbpg.drills.model import Drill
 from kbpg.drills.observer import DrillCluster, reconnecting_host_links
 from kbpg.drills.run import DrillRequest, describe_skipped_drills, drills_in_run_order, select_runnable_drills
 from kbpg.drills.workload import AccessPath, ClientMix
+from kbpg.engine.needs import READ_ALL_HOSTS, Access, Needs
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, KbpgError, Refused, UsageError, describe_os_error
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import format_prediction
-from kbpg.needs import READ_ALL_HOSTS, Access, Needs
-from kbpg.report.files import DRILL_FILES, prepare_report_directory, write_report_files
 
 app = command_group()
 

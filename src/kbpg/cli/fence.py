@@ -7,12 +7,12 @@ from dataclasses import replace
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner, runtime_for_session
 from kbpg.cluster.switchover import switchover
+from kbpg.common.errors import KbpgError, Refused, UsageError
 from kbpg.credentials.model import NODE_SECRETS, SERVICE_SECRETS
+from kbpg.engine.needs import ANY_OUTAGE, READ_FOR_DIAGNOSIS, Access, Effect, Needs
 from kbpg.engine.options import Options
-from kbpg.errors import KbpgError, Refused, UsageError
 from kbpg.health.batch import query_hosts
 from kbpg.inventory.load import load
-from kbpg.needs import ANY_OUTAGE, READ_FOR_DIAGNOSIS, Access, Effect, Needs
 from kbpg.operations import fence
 from kbpg.services.serving import effective_context, effective_context_facts
 

@@ -8,21 +8,21 @@ from dataclasses import replace
 
 from kbpg import steps
 from kbpg.cli.console import Console, Line, Style
+from kbpg.cli.session import Session
 from kbpg.cli.session_setup import confirm_switchover, runtime_for_session
+from kbpg.cluster.records.applied import APPLIED_STATE, read_copies
+from kbpg.common.errors import Refused
 from kbpg.engine.compare import ResourceOutcome
 from kbpg.engine.model import Impact, Runtime, Status
 from kbpg.engine.options import Options
-from kbpg.errors import Refused
-from kbpg.hosts.address_book import read_address_book
-from kbpg.hosts.connect import connect_all
+from kbpg.engine.transport.address_book import read_address_book
+from kbpg.engine.transport.connect import connect_all
 from kbpg.inventory.hosts import Host
 from kbpg.operations.host_removal import HostToRemove, Removal, with_hosts_to_remove
-from kbpg.records.applied import APPLIED_STATE, read_copies
 from kbpg.services.haproxy import ConfiguredServersFact
 from kbpg.services.membership import UnlistedHost
 from kbpg.services.patroni import NO_PRIMARY
 from kbpg.services.state_file import is_plain_name
-from kbpg.session import Session
 
 STEP, RESOURCE = steps.PREPARE, "removed host"
 POSTPONED = "the cluster is not running: kbpg apply-all starts it, and a second run removes this host"

@@ -14,15 +14,15 @@ from kbpg.cli.apply_run import ApplyRequest
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
+from kbpg.cli.session import Session, read_context
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.engine.journal import Journal, Redactor, run_metadata
+from kbpg.engine.needs import ANY_SITE, NO_SESSION, Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.hosts.controller import LocalHost
+from kbpg.engine.transport.controller import LocalHost
 from kbpg.inventory.edit import prepare_key_edits, set_string_value
-from kbpg.needs import ANY_SITE, NO_SESSION, Access, Effect, Needs, Situation
 from kbpg.operations import image_bundle, images
 from kbpg.operations.images import PackageChange
-from kbpg.session import Session, read_context
 from kbpg.steps import all_steps
 
 app = command_group(

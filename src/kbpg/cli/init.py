@@ -17,14 +17,14 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
 from kbpg.cli.inventory import print_inventory_summary
 from kbpg.cli.options import command_group
+from kbpg.common.errors import UsageError, describe_os_error
+from kbpg.common.local import create_file, format_kbpg_command
+from kbpg.engine.needs import NO_SESSION
 from kbpg.engine.options import Options
-from kbpg.errors import UsageError, describe_os_error
 from kbpg.inventory.consensus import NewConsensus
 from kbpg.inventory.edit import raise_if_problems
 from kbpg.inventory.load import parse
 from kbpg.inventory.template import Answers, NamedAddress, parse_hosts, render_inventory, validate_answers
-from kbpg.local import create_file, format_kbpg_command
-from kbpg.needs import NO_SESSION
 
 app = command_group()
 

@@ -17,10 +17,10 @@ from kbpg.cli.apply_run import ApplyRequest
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.plan import PLAN_NEEDS, show_plan
+from kbpg.common.errors import UsageError
 from kbpg.engine.model import Step
+from kbpg.engine.needs import Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import UsageError
-from kbpg.needs import Access, Effect, Needs, Situation
 
 app = command_group()
 

@@ -9,7 +9,7 @@ import typer
 
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
-from kbpg.needs import NO_SESSION, READ_LOST_FILES
+from kbpg.engine.needs import NO_SESSION, READ_LOST_FILES
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory

@@ -13,11 +13,11 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group, split_host_names
 from kbpg.cli.output import format_count, format_table
+from kbpg.common.errors import Exit, KbpgError, UsageError
 from kbpg.engine import journal
 from kbpg.engine.journal import JournalEntry, RunRecord, matching_runs
+from kbpg.engine.needs import NO_SESSION
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, KbpgError, UsageError
-from kbpg.needs import NO_SESSION
 
 MAX_COMMAND_LENGTH = 160
 """Characters of a command that are shown without -v."""

@@ -9,9 +9,9 @@ import typer
 
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
-from kbpg.errors import KbpgError
+from kbpg.common.errors import KbpgError
+from kbpg.engine.needs import NO_SESSION
 from kbpg.inventory.consensus import NewConsensus
-from kbpg.needs import NO_SESSION
 
 app = command_group("Disposable hosts in containers on this machine, for trying kbpg.")
 
@@ -50,12 +50,12 @@ def up(
     ] = False,
 ) -> None:
     """Start five hosts as containers and write an inventory for them."""
-    from kbpg.lab import lab
-    from kbpg.lab.docker import parse_subnet
-    from kbpg.lab.profiles import profile_named
+    from kbpg.drills.lab import lab
+    from kbpg.drills.lab.docker import parse_subnet
+    from kbpg.drills.lab.profiles import profile_named
 
     if standby:
-        from kbpg.lab.standby import add_standby_site
+        from kbpg.drills.lab.standby import add_standby_site
 
         commands = (f"kbpg -i {each} apply-all" for each in add_standby_site(directory, _print_progress))
         _print_progress(f"the second site is up; try: {' && '.join(commands)}")
@@ -77,7 +77,7 @@ def up(
 @declares(NO_SESSION)
 def down(directory: Directory = DEFAULT_DIRECTORY) -> None:
     """Remove the hosts with all their data, and the inventory."""
-    from kbpg.lab import lab
+    from kbpg.drills.lab import lab
 
     lab.down(directory, report=_print_progress)
     _print_progress("the lab is down")
@@ -90,7 +90,7 @@ def status(ctx: typer.Context, directory: Directory = DEFAULT_DIRECTORY) -> None
     import json
     from dataclasses import asdict
 
-    from kbpg.lab import lab
+    from kbpg.drills.lab import lab
 
     found = lab.status(directory)
     if ctx.obj.json:
@@ -122,8 +122,8 @@ def ssh(
     """Log in to a host as root, or run a command there."""
     import os
 
-    from kbpg.lab import lab
-    from kbpg.lab.lab import ssh_arguments
+    from kbpg.drills.lab import lab
+    from kbpg.drills.lab.lab import ssh_arguments
 
     found = lab.require_running_host(directory, host)
     try:

@@ -9,13 +9,13 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 
 from kbpg.cli.console import Console, Line, Style
+from kbpg.common.text import escape_unprintable
 from kbpg.engine.options import Options
 from kbpg.on_host.log_parsing.entries import POSTGRESQL
 from kbpg.on_host.log_parsing.formats import Level, without_time
 from kbpg.operations.logs.reader import SourcedEntry
 from kbpg.operations.logs.repeats import Repeats, Series
 from kbpg.operations.logs.sources import Source
-from kbpg.text import escape_unprintable
 
 _STYLES = {
     Level.DEBUG: Style.QUIET,

@@ -17,12 +17,14 @@ from kbpg.cli.console import Console
 from kbpg.cli.declarations import declares
 from kbpg.cli.log_output import LogPrinter
 from kbpg.cli.options import command_group, split_host_names
+from kbpg.cli.session import Session, read_context
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner, warning_printer
+from kbpg.common.errors import KbpgError, UsageError
+from kbpg.common.time_range import TIME_HELP, parse_time_option, parse_until
+from kbpg.engine.needs import Access, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import KbpgError, UsageError
-from kbpg.hosts.command import MAX_SESSIONS
-from kbpg.hosts.connect import connect_all, raise_if_unreachable
-from kbpg.needs import Access, Needs, Situation
+from kbpg.engine.transport.command import MAX_SESSIONS
+from kbpg.engine.transport.connect import connect_all, raise_if_unreachable
 from kbpg.on_host.log_parsing.formats import Level
 from kbpg.on_host.log_parsing.lines import EPOCH, to_timestamp
 from kbpg.operations.logs import merge
@@ -31,11 +33,9 @@ from kbpg.operations.logs.reader import LogReader
 from kbpg.operations.logs.sources import Source, select_sources
 from kbpg.operations.logs.transfer import Transfer
 from kbpg.services.layout import host_paths
-from kbpg.session import Session, read_context
-from kbpg.time_range import TIME_HELP, parse_time_option, parse_until
 
 if TYPE_CHECKING:
-    from kbpg.hosts.ssh import SshHost
+    from kbpg.engine.transport.ssh import SshHost
 
 LOGS_NEEDS = Needs(
     Access.DIAGNOSE,

@@ -13,11 +13,11 @@ from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group, split_host_names
 from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, runtime_for_session
 from kbpg.cluster.replicas import find_primary
+from kbpg.common.errors import KbpgError, UsageError
 from kbpg.credentials.model import SERVICE_SECRETS
+from kbpg.engine.needs import Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import KbpgError, UsageError
 from kbpg.inventory.load import load
-from kbpg.needs import Access, Effect, Needs, Situation
 from kbpg.operations import data_move
 
 app = command_group()

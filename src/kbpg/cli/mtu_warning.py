@@ -7,12 +7,12 @@ import time
 from contextlib import suppress
 
 from kbpg.cli.console import Console, Line, Style
+from kbpg.common.errors import KbpgError
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER
-from kbpg.errors import KbpgError
+from kbpg.engine.transport.host import Reader
 from kbpg.health.query_threads import QueryBatch
-from kbpg.hosts.host import Reader
 from kbpg.inventory.model import Inventory
 from kbpg.services.path_mtu import MTU_ADVICE, PathMtuFact, find_mtu_problem
 

@@ -22,6 +22,7 @@ from kbpg.cli.options import (
     single_host_name,
     split_host_names,
 )
+from kbpg.cli.session import Session
 from kbpg.cli.session_setup import (
     CONNECT_DEADLINE,
     confirm_switchover,
@@ -34,13 +35,13 @@ from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.switchover import SwitchoverResult
 from kbpg.cluster.switchover import switchover as hand_over
+from kbpg.common.errors import Exit, HostError, Refused, UsageError
 from kbpg.credentials.model import NODE_SECRETS, SERVICE_SECRETS
 from kbpg.engine.model import Runtime
+from kbpg.engine.needs import ANY_OUTAGE, ANY_SITE, READ_FOR_DIAGNOSIS, Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, HostError, Refused, UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
-from kbpg.needs import ANY_OUTAGE, ANY_SITE, READ_FOR_DIAGNOSIS, Access, Effect, Needs, Situation
 from kbpg.operations import patroni_pause, split_brain
 from kbpg.operations.failover import (
     FailoverState,
@@ -55,10 +56,9 @@ from kbpg.operations.former_primary import await_former_primary
 from kbpg.operations.hooks import OperationHooks
 from kbpg.operations.reinit import reinitialize
 from kbpg.operations.restart import RestartResult, restart_nodes
-from kbpg.resources.wal_position import most_advanced_host
 from kbpg.services.divergence import describe_divergence
 from kbpg.services.patroni import NodeStatus
-from kbpg.session import Session
+from kbpg.steps.resources.wal_position import most_advanced_host
 
 SWITCHOVER_NEEDS = Needs(
     Access.OPERATE,

@@ -10,10 +10,10 @@ from typing import Annotated, Any
 
 import typer
 
+from kbpg.common.errors import UsageError
+from kbpg.common.local import DEFAULT_INVENTORY, INVENTORY_VARIABLE
+from kbpg.common.secret import MASK, Secret, may_be_secret, should_mask_setting_value
 from kbpg.engine.options import Options
-from kbpg.errors import UsageError
-from kbpg.local import DEFAULT_INVENTORY, INVENTORY_VARIABLE
-from kbpg.secret import MASK, Secret, may_be_secret, should_mask_setting_value
 
 
 def command_group(text: str | None = None, *, no_args_is_help: bool = True) -> typer.Typer:

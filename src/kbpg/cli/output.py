@@ -9,13 +9,13 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from kbpg.cli.console import Console, Line, Style, align_columns
+from kbpg.common.errors import HostError, WriteOutage
+from kbpg.common.local import format_kbpg_command
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.context import Context
 from kbpg.engine.model import Impact, Stage, StartFailed, Status, Step
-from kbpg.errors import HostError, WriteOutage
 from kbpg.inventory.access_rules import application_needs_pooler
 from kbpg.inventory.admissions import Admission, Selection
-from kbpg.local import format_kbpg_command
 from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
 from kbpg.services.layout import host_paths
 

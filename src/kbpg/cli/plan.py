@@ -12,20 +12,20 @@ from kbpg.cli.apply import read_unlisted_hosts
 from kbpg.cli.console import Console, Line
 from kbpg.cli.mtu_warning import MtuWarning
 from kbpg.cli.records import plan_outcomes
+from kbpg.cli.session import Session
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.cli.step_preparation import READING_HOSTS_MESSAGE, StepPreparation
+from kbpg.common.errors import Exit
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CONTROLLER, Impact, Runtime, Status, Step
+from kbpg.engine.needs import Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
-from kbpg.errors import Exit
-from kbpg.hosts.host import Writer
-from kbpg.needs import Access, Effect, Needs, Situation
+from kbpg.engine.transport.host import Writer
 from kbpg.services.consensus_record import is_migration_due
 from kbpg.services.layout import PATRONI
-from kbpg.session import Session
 
 PLAN_NEEDS = Needs(
     Access.PLAN,

@@ -10,26 +10,26 @@ from pathlib import Path
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.records import describe_revision, find_revision, format_changes, open_records
-from kbpg.engine.options import Options
-from kbpg.errors import KbpgError, Refused
-from kbpg.inventory.document import DocumentError
-from kbpg.inventory.edit import FileChange, write_all_or_none
-from kbpg.inventory.load import load
-from kbpg.local import replace_file, sync_directory
-from kbpg.operations.recover.directory import NewFiles
-from kbpg.operations.recover.peer import reconstruct_peer
-from kbpg.records.agreement import require_second_host
-from kbpg.records.applied import Revision, SiteFiles
-from kbpg.records.keeper import Records
-from kbpg.records.pull import ForeignPath, Pull
-from kbpg.records.snapshot import (
+from kbpg.cli.session import Session
+from kbpg.cluster.records.agreement import require_second_host
+from kbpg.cluster.records.applied import Revision, SiteFiles
+from kbpg.cluster.records.keeper import Records
+from kbpg.cluster.records.pull import ForeignPath, Pull
+from kbpg.cluster.records.snapshot import (
     Settings,
     all_values,
     changed_keys,
     snapshot_of_contents,
     take_snapshot,
 )
-from kbpg.session import Session
+from kbpg.common.errors import KbpgError, Refused
+from kbpg.common.local import replace_file, sync_directory
+from kbpg.engine.options import Options
+from kbpg.inventory.document import DocumentError
+from kbpg.inventory.edit import FileChange, write_all_or_none
+from kbpg.inventory.load import load
+from kbpg.operations.recover.directory import NewFiles
+from kbpg.operations.recover.peer import reconstruct_peer
 
 BEFORE_PULL, SHARED_BEFORE_PULL = "inventory.before-pull.yaml", "shared.before-pull.yaml"
 

@@ -9,19 +9,19 @@ from functools import partial
 from kbpg import steps as catalogue
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.output import format_diff_line
+from kbpg.cli.session import Session
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner
+from kbpg.cluster.records.applied import Revision
+from kbpg.cluster.records.keeper import Records
+from kbpg.cluster.records.snapshot import Settings, changed_keys, take_snapshot
+from kbpg.common.errors import Exit, KbpgError, UsageError
+from kbpg.common.text import escape_unprintable
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.model import CLUSTER, Status, Step
+from kbpg.engine.needs import READ_LOST_FILES
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, KbpgError, UsageError
 from kbpg.inventory.harmful_settings import harmful_settings_warning
 from kbpg.inventory.site_rules import differences_warning
-from kbpg.needs import READ_LOST_FILES
-from kbpg.records.applied import Revision
-from kbpg.records.keeper import Records
-from kbpg.records.snapshot import Settings, changed_keys, take_snapshot
-from kbpg.session import Session
-from kbpg.text import escape_unprintable
 
 ROLES_STEP = 5
 """The step that sets passwords in PostgreSQL."""

@@ -18,20 +18,25 @@ from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_skipped_hosts
 from kbpg.cli.session_setup import CONNECT_DEADLINE
+from kbpg.cluster.records.agreement import Copies, require_second_host
+from kbpg.cluster.records.applied import APPLIED_STATE, AppliedRecord, SiteFiles, parse_record
+from kbpg.cluster.records.checkout import Checkout
+from kbpg.common.errors import Exit, HostError, KbpgError, Refused, UsageError
+from kbpg.common.local import format_kbpg_command
+from kbpg.common.secret import Secret
+from kbpg.common.text import escape_unprintable
 from kbpg.credentials import scram
 from kbpg.engine.journal import Journal, Redactor, run_metadata
+from kbpg.engine.needs import NO_SESSION
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, HostError, KbpgError, Refused, UsageError
-from kbpg.hosts import ssh
-from kbpg.hosts.connect import connect_all
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport import ssh
+from kbpg.engine.transport.connect import connect_all
+from kbpg.engine.transport.host import Writer
 from kbpg.inventory.document import split_jump_host, validate_base_dir, validate_jump_host
 from kbpg.inventory.hosts import Ssh, SshSettings
 from kbpg.inventory.load import load, parse_site, read_inventory_bytes
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.services import Cluster
-from kbpg.local import format_kbpg_command
-from kbpg.needs import NO_SESSION
 from kbpg.operations.credential_recovery import APP_PASSWORD
 from kbpg.operations.recover.credentials import CredentialsWriter
 from kbpg.operations.recover.directory import NewFiles
@@ -40,12 +45,7 @@ from kbpg.operations.recover.host_files import HostFiles
 from kbpg.operations.recover.inventories import RecoveredInventories, arrange_files
 from kbpg.operations.recover.passwords import RecoveredPasswords, recover_passwords
 from kbpg.operations.recover.peer import reconstruct_peer
-from kbpg.records.agreement import Copies, require_second_host
-from kbpg.records.applied import APPLIED_STATE, AppliedRecord, SiteFiles, parse_record
-from kbpg.records.checkout import Checkout
-from kbpg.secret import Secret
 from kbpg.services.layout import Layout
-from kbpg.text import escape_unprintable
 
 DEFAULT_BASE_DIR = Cluster.model_fields["base_dir"].default
 MAX_RECORDS_FOLLOWED = 10

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from kbpg.cli.app import build_root_command
 from kbpg.cli.declarations import Declaration, declarations_of, runnable_commands
 from kbpg.engine.capability import Capabilities
-from kbpg.needs import NO_SESSION, Effect, Situation
+from kbpg.engine.needs import NO_SESSION, Effect, Situation
 
 _INTRODUCTION = """\
 # Which commands work when

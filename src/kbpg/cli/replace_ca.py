@@ -11,21 +11,21 @@ from kbpg.cli.all_sites import AllSites, Target, open_all_sites, read_site_role
 from kbpg.cli.apply import apply_steps
 from kbpg.cli.apply_run import ApplyRequest, ApplyRun
 from kbpg.cli.console import Line, Style, require_confirmation
+from kbpg.cli.session import Session
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
+from kbpg.common.errors import NotConverged, Refused, UsageError
+from kbpg.common.secret import Secret
 from kbpg.credentials import ca_replacement as files
 from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
+from kbpg.engine.needs import ANY_SITE, Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import NotConverged, Refused, UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.topology import SiteRole
-from kbpg.needs import ANY_SITE, Access, Effect, Needs, Situation
 from kbpg.operations.replace_ca import COMMAND, FINISH, NEW_CA, CaReplacement, LockedSite
-from kbpg.secret import Secret
 from kbpg.services import installed_certificates as installed
 from kbpg.services.site_changes import SharedChange
-from kbpg.session import Session
 from kbpg.steps.rotation import certificate_steps
 
 REPLACE_CA_NEEDS = Needs(

@@ -10,16 +10,16 @@ from typing import TypedDict, Unpack
 from kbpg.cli import output
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.output import StepPrinter
+from kbpg.cli.session import Session, UserInteraction, open_session
+from kbpg.common.errors import Refused
 from kbpg.engine.context import Context
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Runtime
+from kbpg.engine.needs import Needs
 from kbpg.engine.options import Options
 from kbpg.engine.preparation import Preparation
-from kbpg.errors import Refused
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport.host import Writer
 from kbpg.inventory.model import Inventory
-from kbpg.needs import Needs
-from kbpg.session import Session, UserInteraction, open_session
 
 CONNECT_DEADLINE = 4.0
 """Seconds for each stage of an SSH login, unless the inventory sets a timeout, so that a host that is down does not

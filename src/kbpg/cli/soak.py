@@ -9,7 +9,10 @@ from typing import Any
 
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.output import format_count
+from kbpg.cli.session import read_context
 from kbpg.cli.session_setup import open_session_with_spinner
+from kbpg.common.errors import Exit, UsageError
+from kbpg.common.version import kbpg_version
 from kbpg.credentials.model import all_secrets
 from kbpg.drills import undo
 from kbpg.drills.observer import DrillCluster, reconnecting_host_links
@@ -20,14 +23,11 @@ from kbpg.drills.soak.faults import Faults
 from kbpg.drills.soak.runner import Plan, Record, Result, Runner
 from kbpg.drills.soak.state import Soak
 from kbpg.engine.context import Context
+from kbpg.engine.needs import READ_ALL_HOSTS, Access, Needs
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
-from kbpg.needs import READ_ALL_HOSTS, Access, Needs
-from kbpg.session import read_context
-from kbpg.version import kbpg_version
 
 DEFAULT_RESTORE_COUNT = 5
 _OUTCOME_STYLES = {"ok": Style.PLAIN, "refused": Style.WARNING, "failed": Style.BAD}

@@ -19,23 +19,23 @@ import typer
 from kbpg.cli.console import Console, Line, live_screen
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
+from kbpg.cli.report.page_sections import PageSection, PageSections
+from kbpg.cli.session import Session, UserInteraction, open_session
 from kbpg.cli.session_setup import warning_printer
 from kbpg.cli.status_screen import format_status_screen, labelled_summary_lines, status_to_json
 from kbpg.cluster.assessment.verdict import ClusterVerdict
+from kbpg.common.errors import Exit, HostError, Unreachable, UsageError
+from kbpg.common.local import parallel_map
+from kbpg.common.secret import mask_json_strings
+from kbpg.common.wait import periodically
 from kbpg.credentials.certificate_store import describe_insecure_mode
 from kbpg.credentials.model import PASSWORDS
+from kbpg.engine.needs import READ_FOR_DIAGNOSIS
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, HostError, Unreachable, UsageError
+from kbpg.engine.transport.host import Reader
+from kbpg.engine.transport.reconnecting import ReconnectingHosts, connect_one
 from kbpg.health.slowness import STATUS_PATIENCE
 from kbpg.health.status import ClusterStatus, collect_status
-from kbpg.hosts.host import Reader
-from kbpg.hosts.reconnecting import ReconnectingHosts, connect_one
-from kbpg.local import parallel_map
-from kbpg.needs import READ_FOR_DIAGNOSIS
-from kbpg.report.page_sections import PageSection, PageSections
-from kbpg.secret import mask_json_strings
-from kbpg.session import Session, UserInteraction, open_session
-from kbpg.wait import periodically
 
 WATCH_SECONDS = 2
 """Seconds between refreshes of `status --watch`, about the same as Patroni's loop interval."""
@@ -127,7 +127,7 @@ def show_status(options: Options, *, every: float | None = None, page: Path | No
     With `every`, refresh at that interval in seconds until Ctrl-C, and return 0. `page` is an HTML file to write.
     """
     if page:
-        from kbpg.report.files import (
+        from kbpg.cli.report.files import (
             prepare_report_directory,  # imports the template engine, which the screen does not need
         )
 
@@ -158,7 +158,7 @@ def serve_status(options: Options, port: int, every: float) -> int:
 
     The hosts are queried on each request, but at most once in `every` seconds.
     """
-    from kbpg.report.http_server import serve_page
+    from kbpg.cli.report.http_server import serve_page
 
     turn = threading.Lock()
     status: ClusterStatus | None = None
@@ -197,7 +197,7 @@ def _reconnecting_hosts(session: Session, options: Options) -> ReconnectingHosts
 def _render_page(
     status: ClusterStatus, sections: Sequence[PageSection], options: Options, every: float | None = None
 ) -> str:
-    from kbpg.report.status import render_html
+    from kbpg.cli.report.status import render_html
 
     facts = list(labelled_summary_lines(status))
     return options.mask_secrets(render_html(status, facts, every=every, sections=sections))
@@ -205,7 +205,7 @@ def _render_page(
 
 def _write_page(page: Path, text: str) -> None:
     """Raises `KbpgError`."""
-    from kbpg.report.files import write_report_files
+    from kbpg.cli.report.files import write_report_files
 
     write_report_files(page.parent, {}, {page.name: lambda _: text})
 

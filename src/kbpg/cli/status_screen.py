@@ -26,8 +26,8 @@ from kbpg.cluster.assessment.state import (
 )
 from kbpg.cluster.assessment.verdict import ClusterVerdict
 from kbpg.cluster.assessment.verifications import PromiseStatus, summarize_promises
+from kbpg.common.meter import format_estimate
 from kbpg.health.status import ClusterStatus, DowntimePrediction, Endpoints
-from kbpg.meter import format_estimate
 
 SCREEN_HEIGHT = 30
 """Screen height in lines, for five hosts. Problems that do not fit are only counted."""

@@ -6,14 +6,14 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from kbpg.cli import output
+from kbpg.common.errors import Refused, UsageError
 from kbpg.engine.context import Context
 from kbpg.engine.facts import FactsByHost, merge_facts
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Stage, Step
 from kbpg.engine.preparation import Preparation
 from kbpg.engine.run import Run
-from kbpg.errors import Refused, UsageError
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport.host import Writer
 from kbpg.services import tls_change
 from kbpg.services.consensus_record import find_record
 from kbpg.services.membership import membership_facts

@@ -14,21 +14,21 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
 from kbpg.cli.logs import create_readers
 from kbpg.cli.options import command_group
+from kbpg.cli.report.bundle import Bundle
+from kbpg.cli.report.bundle_filter import PUBLIC_LOGS
+from kbpg.cli.session import Session
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session
+from kbpg.common.errors import KbpgError, UsageError
+from kbpg.common.local import replace_file
+from kbpg.common.time_range import TIME_HELP, parse_time_option, parse_until
+from kbpg.engine.needs import READ_FOR_DIAGNOSIS, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import KbpgError, UsageError
 from kbpg.health.diagnose import diagnose_cluster
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE
-from kbpg.local import replace_file
-from kbpg.needs import READ_FOR_DIAGNOSIS, Situation
 from kbpg.on_host.log_parsing.lines import to_timestamp
 from kbpg.operations.logs.filters import EntryFilter, Probes
 from kbpg.operations.logs.sources import select_sources
 from kbpg.operations.logs.transfer import LogRequest
-from kbpg.report.bundle import Bundle
-from kbpg.report.bundle_filter import PUBLIC_LOGS
-from kbpg.session import Session
-from kbpg.time_range import TIME_HELP, parse_time_option, parse_until
 
 BUNDLE_NEEDS = READ_FOR_DIAGNOSIS.also_despite(Situation.MISSING_CREDENTIALS)
 

@@ -10,8 +10,8 @@ import typer
 from kbpg.cli.console import print_unmasked
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
-from kbpg.errors import UsageError
-from kbpg.needs import NO_SESSION
+from kbpg.common.errors import UsageError
+from kbpg.engine.needs import NO_SESSION
 
 app = command_group()
 
@@ -72,11 +72,11 @@ def uri(
 
     By default it is the application's, as a libpq URI.
     """
+    from kbpg.cli.session import read_context
     from kbpg.credentials.model import role_password_name
     from kbpg.inventory.access_rules import access_of, default_database
     from kbpg.services.connection_strings import FORMATS, Endpoint, UriKind
     from kbpg.services.kubernetes_secret import format_secret
-    from kbpg.session import read_context
 
     if direct and (pooled or read_only):
         raise UsageError(f"--direct and --{'pooled' if pooled else 'read-only'} cannot be combined")

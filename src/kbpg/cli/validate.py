@@ -14,7 +14,7 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.credentials.model import SERVICE_SECRETS
-from kbpg.needs import Access, Needs, Situation
+from kbpg.engine.needs import Access, Needs, Situation
 
 if TYPE_CHECKING:
     from kbpg.engine.options import Options
@@ -48,12 +48,12 @@ def validate(
 
 def run_acceptance_tests(options: Options, directory: Path | None) -> int:
     """Run the tests, print the results, write the report and return the exit code. Raises `InputError`."""
+    from kbpg.cli.report.acceptance import build_report
+    from kbpg.cli.report.files import prepare_report_directory, write_report_files
+    from kbpg.cli.session import UserInteraction, open_session
     from kbpg.cli.session_setup import warning_printer
     from kbpg.drills.measurements import load_measurements_by_fault
     from kbpg.health.acceptance.run import validate
-    from kbpg.report.acceptance import build_report
-    from kbpg.report.files import prepare_report_directory, write_report_files
-    from kbpg.session import UserInteraction, open_session
 
     if directory is not None:
         prepare_report_directory(directory)
@@ -105,7 +105,7 @@ def _keep_connections_on_interrupt() -> Iterator[None]:
 
 def format_results(document: Document, written: list[Path]) -> list[Line]:
     """Return the checks by group, the evidence for those that failed, and a summary."""
-    from kbpg.report.acceptance import summarize_results
+    from kbpg.cli.report.acceptance import summarize_results
 
     style = Style.GOOD if document["passed"] else Style.BAD
     leader = document["topology"]["leader"]
@@ -124,7 +124,7 @@ def format_results(document: Document, written: list[Path]) -> list[Line]:
 
 
 def _format_check_result(check: Document, width: int) -> list[Line]:
-    from kbpg.report.acceptance import OUTCOME_SYMBOLS, seconds
+    from kbpg.cli.report.acceptance import OUTCOME_SYMBOLS, seconds
 
     styles = {"passed": Style.PLAIN, "failed": Style.BAD, "skipped": Style.QUIET}
     head = f"  {OUTCOME_SYMBOLS[check['outcome']]} {check['title']:<{width}}"

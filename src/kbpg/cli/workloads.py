@@ -10,6 +10,9 @@ from pathlib import Path
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.output import format_count, format_table
 from kbpg.cli.session_setup import open_session_with_spinner
+from kbpg.common.errors import Exit, UsageError
+from kbpg.common.meter import format_bytes
+from kbpg.common.version import kbpg_version
 from kbpg.drills import undo
 from kbpg.drills.observer import DrillCluster, reconnecting_host_links, wait_until_healthy
 from kbpg.drills.run import recreate_drill_table, require_lab_or_confirmation, temporary_drill_database
@@ -17,12 +20,9 @@ from kbpg.drills.workloads import cluster
 from kbpg.drills.workloads.catalogue import Job, select_jobs
 from kbpg.drills.workloads.routes import control_routes, proxy_routes, require_direct_access
 from kbpg.drills.workloads.runner import Result, run_jobs_with_writers
+from kbpg.engine.needs import Access, Needs
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, UsageError
 from kbpg.inventory.load import load
-from kbpg.meter import format_bytes
-from kbpg.needs import Access, Needs
-from kbpg.version import kbpg_version
 
 DEFAULT_MINUTES = 10.0
 COLUMNS = ("workload", "route", "runs", "recovery conflicts", "disconnections", "errors", "longest")

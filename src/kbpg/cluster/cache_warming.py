@@ -12,12 +12,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import IO
 
+from kbpg.common.errors import HostError
+from kbpg.common.local import load_host_script, parallel_map
+from kbpg.common.meter import Meter, format_bytes
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError
-from kbpg.hosts import sql
-from kbpg.hosts.host import Writer
-from kbpg.local import load_host_script, parallel_map
-from kbpg.meter import Meter, format_bytes
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.host import Writer
 from kbpg.services.layout import PATRONI
 
 TIME_BUDGET = 120.0

@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from kbpg.cluster.cache_warming import warm_caches
 from kbpg.cluster.pooler_pause import pause_time_limit
 from kbpg.cluster.replicas import NEGLIGIBLE_BACKLOG, list_switchover_candidates
+from kbpg.common.errors import Refused
+from kbpg.common.meter import Meter, StallTimer, format_bytes
+from kbpg.common.wal import PARTIAL_RECORD
 from kbpg.engine.model import Runtime
-from kbpg.errors import Refused
-from kbpg.meter import Meter, StallTimer, format_bytes
 from kbpg.services.patroni import NodeFact, NodeStatus
-from kbpg.wal import PARTIAL_RECORD
 
 STALL_TIMEOUT = 15.0
 REPLAY_SHARE = 0.75

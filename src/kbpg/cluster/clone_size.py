@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from kbpg.cluster.replicas import ReplicaState, RoomFact, check_disk_space_for_clone, disk_space_for_clone
+from kbpg.common.errors import HostError, Refused
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, Refused
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.services.layout import host_paths
 
 

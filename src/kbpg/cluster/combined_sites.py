@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from kbpg.cluster.replicas import find_primary
+from kbpg.common.errors import NotConverged
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Runtime
-from kbpg.errors import NotConverged
 from kbpg.services.sql_facts import RowsFact
 
 REPLAY_TIMEOUT = 30.0

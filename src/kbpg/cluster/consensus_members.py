@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from kbpg.common.errors import NotConverged, Refused
+from kbpg.common.local import load_host_script
+from kbpg.common.wait import Poll
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
-from kbpg.errors import NotConverged, Refused
-from kbpg.local import load_host_script
 from kbpg.services.consensus import consensus_state, consensus_store, member_status_fact
 from kbpg.services.layout import PATRONI
 from kbpg.services.quorum import Consensus
-from kbpg.wait import Poll
 
 REMOVAL_TIMEOUT = 20.0
 """Seconds for all members to drop the removed one; measured: under 1 s."""

@@ -7,10 +7,10 @@ from collections.abc import Collection
 from kbpg.cluster.assessment.host_promises import Service, list_services
 from kbpg.cluster.assessment.promises import Outcome, Promise, Verification
 from kbpg.cluster.assessment.verifications import describe_failure
+from kbpg.common.errors import Refused
+from kbpg.common.local import format_kbpg_command
 from kbpg.engine.facts import merge_facts
 from kbpg.engine.model import Runtime
-from kbpg.errors import Refused
-from kbpg.local import format_kbpg_command
 from kbpg.services.layout import HAPROXY, PATRONI, PGBOUNCER
 from kbpg.services.patroni import NodeFact
 

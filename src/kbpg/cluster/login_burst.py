@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from kbpg.common.errors import HostError
+from kbpg.common.meter import StallTimer
+from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
-from kbpg.errors import HostError
-from kbpg.hosts.host import Writer
-from kbpg.meter import StallTimer
+from kbpg.engine.transport.host import Writer
 from kbpg.services import pgbouncer
-from kbpg.wait import Poll
 
 FEW_DATABASES = 3
 """For that many, the brief wait just before PAUSE is enough. A pool has only one login at a time."""

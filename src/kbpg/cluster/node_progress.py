@@ -7,12 +7,12 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 
 from kbpg.cluster.clone_size import read_data_size
+from kbpg.common.meter import Meter, StallTimer
+from kbpg.common.wait import Poll
 from kbpg.engine.model import Runtime
-from kbpg.meter import Meter, StallTimer
 from kbpg.services.node_work import Activity, NodeWork, NodeWorkFact, Process
 from kbpg.services.patroni import CLONING_STATE, NodeFact, NodeStatus
 from kbpg.services.sql_facts import RowsFact
-from kbpg.wait import Poll
 
 SAMPLE_INTERVAL = 3.0
 """A shorter wait queries nothing."""

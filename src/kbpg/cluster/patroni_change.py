@@ -10,20 +10,20 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kbpg.cluster.consensus_members import read_consensus
+from kbpg.common.errors import ConnectionLost, HostError, LockLost, NotConverged
+from kbpg.common.secret import Secret
+from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import POLL_INTERVAL, Runtime
-from kbpg.errors import ConnectionLost, HostError, LockLost, NotConverged
-from kbpg.hosts import rest
-from kbpg.hosts.host import Reader
-from kbpg.hosts.rest import Response
-from kbpg.secret import Secret
+from kbpg.engine.transport import rest
+from kbpg.engine.transport.host import Reader
+from kbpg.engine.transport.rest import Response
 from kbpg.services.consensus import consensus_store
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import REST_USER, ConfigFact
 from kbpg.services.running_config import PatroniInUseFact
 from kbpg.services.tls_change import is_plaintext_allowed
-from kbpg.wait import Poll
 
 if TYPE_CHECKING:
     from kbpg.services.quorum import Consensus

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 
-from kbpg.errors import KbpgError
-from kbpg.hosts import sql
-from kbpg.hosts.host import journaled_change
+from kbpg.common.errors import KbpgError
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.host import journaled_change
 from kbpg.services.pgbouncer import ProcessConsole
 
 FROZEN = {"default_pool_size": "1", "reserve_pool_timeout": "0"}

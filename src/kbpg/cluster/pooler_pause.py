@@ -17,13 +17,15 @@ from typing import TYPE_CHECKING, TypeVar
 from kbpg.cluster.login_burst import await_end_of_login_burst
 from kbpg.cluster.pool_freeze import PoolFreeze
 from kbpg.cluster.process_pause import RESUME_TIMEOUT, ProcessPause
+from kbpg.cluster.workflow import OpeningSession, UnfinishedWork
+from kbpg.common.errors import HostError, KbpgError, NotConverged
+from kbpg.common.local import detached_script, load_host_script, parallel_map, run_in_background
+from kbpg.common.phases import Begins, Phase, Progress
+from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, KbpgError, NotConverged
-from kbpg.hosts import sql
-from kbpg.hosts.host import BackgroundProcess, Writer
-from kbpg.local import detached_script, load_host_script, parallel_map, run_in_background
-from kbpg.phases import Begins, Phase, Progress
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.host import BackgroundProcess, Writer
 from kbpg.services import pgbouncer
 from kbpg.services.docker import (
     PROXY_CONTAINERS,
@@ -34,8 +36,6 @@ from kbpg.services.docker import (
 from kbpg.services.layout import HAPROXY, PGBOUNCER
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import PAUSE_STATE
-from kbpg.wait import Poll
-from kbpg.workflow import OpeningSession, UnfinishedWork
 
 if TYPE_CHECKING:
     from kbpg.engine.options import Options

@@ -16,13 +16,13 @@ from functools import cache
 from kbpg.cluster.login_burst import await_end_of_login_burst
 from kbpg.cluster.pooler_pause import TRANSACTION_TIMEOUT, PgBouncerControl
 from kbpg.cluster.process_pause import CONSOLE_POLL_INTERVAL, await_no_server_login
+from kbpg.common.errors import HostError
+from kbpg.common.local import parallel_map
+from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
-from kbpg.errors import HostError
-from kbpg.hosts.host import Writer
-from kbpg.local import parallel_map
+from kbpg.engine.transport.host import Writer
 from kbpg.services import pgbouncer
 from kbpg.services.pgbouncer import AdminConsole, ProcessConsole
-from kbpg.wait import Poll
 
 PAUSE_DURATION = 0.25
 """Seconds to stay paused, in case a login began just before PAUSE and was aborted. By then active clients are

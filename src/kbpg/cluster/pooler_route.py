@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from kbpg.common.errors import HostError
+from kbpg.common.wait import Poll
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError
 from kbpg.services import pgbouncer
-from kbpg.wait import Poll
 
 RETURN_TIMEOUT = 15.0
 """Seconds for PgBouncer to return to its own HAProxy. That takes 3 s, and then the end of each open transaction."""

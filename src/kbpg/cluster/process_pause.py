@@ -8,11 +8,11 @@ from concurrent.futures import Future
 from contextlib import suppress
 
 from kbpg.cluster.pool_freeze import PoolFreeze
-from kbpg.errors import KbpgError
-from kbpg.hosts import sql
-from kbpg.local import run_in_background
+from kbpg.common.errors import KbpgError
+from kbpg.common.local import run_in_background
+from kbpg.common.wait import Poll
+from kbpg.engine.transport import sql
 from kbpg.services.pgbouncer import ProcessConsole
-from kbpg.wait import Poll
 
 LOGIN_TIMEOUT = 2.0
 """Seconds to wait for server logins in progress. They take milliseconds unless the server is overloaded."""

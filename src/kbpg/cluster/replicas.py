@@ -8,11 +8,11 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from kbpg.cluster.pooler_pause import MAX_PAUSE_SECONDS
+from kbpg.common.errors import Refused, UsageError
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact, merge_facts
 from kbpg.engine.model import Runtime
-from kbpg.errors import Refused, UsageError
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.services.consensus import consensus_state, consensus_store, member_status_fact
 from kbpg.services.data_directory import DataFact, Ownership, check_data_ownership, ownership_record_path
 from kbpg.services.files import FileFact

@@ -14,10 +14,10 @@ from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions, pause_clients
 from kbpg.cluster.shutdown import PauseDeadline, checkpoint, prepare_shutdown
 from kbpg.cluster.startup import raise_if_start_keeps_failing, read_startup_error, start_failure
 from kbpg.cluster.switchover import is_standby_leader, resume_when_writable
+from kbpg.common.errors import HostError, NotConverged
 from kbpg.engine.facts import ShellFact
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, NotConverged
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.services.patroni import NodeFact
 
 # --- Waiting for pg_rewind before Patroni is stopped ---

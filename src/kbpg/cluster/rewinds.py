@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from kbpg.cluster.node_progress import NodeProgress
+from kbpg.common.errors import Refused
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
-from kbpg.errors import Refused
 from kbpg.services.layout import REWIND_USER
 from kbpg.services.sql_facts import RowsFact
 

@@ -8,12 +8,12 @@ import time
 from contextlib import suppress
 
 from kbpg.cluster.pooler_pause import PAUSE_EXTENSION, PoolerPause, pause_time_limit
+from kbpg.common.errors import HostError, Refused
+from kbpg.common.local import run_in_background
+from kbpg.common.meter import format_estimate
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, Refused
-from kbpg.hosts import sql
-from kbpg.local import run_in_background
-from kbpg.meter import format_estimate
+from kbpg.engine.transport import sql
 from kbpg.services.checkpointer import NO_DEADLINE, SAMPLE_INTERVAL, CheckpointerWatch
 from kbpg.services.patroni import NodeFact
 

@@ -6,11 +6,11 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from kbpg.common.errors import Refused
+from kbpg.common.local import load_host_script, parallel_map
 from kbpg.engine.facts import ShellFact
 from kbpg.engine.model import Runtime, StartFailed
-from kbpg.errors import Refused
-from kbpg.hosts.host import Output
-from kbpg.local import load_host_script, parallel_map
+from kbpg.engine.transport.host import Output
 from kbpg.on_host.log_parsing.formats import lines_without_client_text
 from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import NodeFact

@@ -35,14 +35,14 @@ from kbpg.cluster.shutdown import (
     require_not_stalled,
     try_checkpoint,
 )
+from kbpg.common.errors import HostError, KbpgError, LockLost, NotConverged, Refused
+from kbpg.common.phases import Begins, Phase, Progress
+from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
 from kbpg.engine.model import POLL_INTERVAL, Runtime
-from kbpg.errors import HostError, KbpgError, LockLost, NotConverged, Refused
-from kbpg.hosts import sql
-from kbpg.hosts.host import Reader
-from kbpg.phases import Begins, Phase, Progress
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.host import Reader
 from kbpg.services.patroni import NodeFact, member_name
-from kbpg.wait import Poll
 
 # --- Test writes through the proxies ---
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 
 from kbpg.cluster import unlogged
+from kbpg.common.local import format_kbpg_command
 from kbpg.engine.model import Runtime
-from kbpg.local import format_kbpg_command
 from kbpg.services.alter_system import describe_overrides, overrides_fact, parse_overrides
 
 

@@ -7,9 +7,9 @@ from typing import Any
 
 from kbpg.cluster.catalog import query_all_databases
 from kbpg.cluster.replicas import find_primary
+from kbpg.common.errors import Refused
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
-from kbpg.errors import Refused
 
 # Unlike pg_relation_size(), this takes no lock, so it does not wait for a TRUNCATE or a bulk load. A sequence that
 # belongs to a table is omitted: it is reset together with the table.

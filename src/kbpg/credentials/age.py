@@ -17,10 +17,10 @@ from pathlib import Path
 
 import pyrage
 
-from kbpg.errors import EncryptionError
-from kbpg.local import EncodingError, decode_text, expand_tilde
-from kbpg.prompts import IDENTITY_VARIABLE, prompt_on_terminal, unlocked_keys
-from kbpg.secret import Secret
+from kbpg.common.errors import EncryptionError
+from kbpg.common.local import EncodingError, decode_text, expand_tilde
+from kbpg.common.prompts import IDENTITY_VARIABLE, prompt_on_terminal, unlocked_keys
+from kbpg.common.secret import Secret
 
 _BINARY_START = b"age-encryption.org/"
 _AGE_PRIVATE_KEY = re.compile(r"^[ \t]*(AGE-SECRET-KEY-\S+)", re.MULTILINE)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import base64
 import re
 
-from kbpg.errors import CredentialsError
+from kbpg.common.errors import CredentialsError
+from kbpg.common.local import EncodingError, decode_text
 from kbpg.inventory.apt_sources import AptSource
 from kbpg.inventory.model import Inventory
-from kbpg.local import EncodingError, decode_text
 
 _BEGIN = "-----BEGIN PGP PUBLIC KEY BLOCK-----"
 _END = "-----END PGP PUBLIC KEY BLOCK-----"

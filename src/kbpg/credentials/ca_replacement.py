@@ -15,6 +15,8 @@ from pathlib import Path
 
 from cryptography import x509
 
+from kbpg.common.errors import CredentialsError
+from kbpg.common.local import sync_directory
 from kbpg.credentials import storage
 from kbpg.credentials.certificate_store import CA_FILE, FORMER_CA_FILE, NEW_CA_KEY_FILE, Pki, read_file
 from kbpg.credentials.certificates import (
@@ -29,8 +31,6 @@ from kbpg.credentials.certificates import (
     parse_certificates,
     parse_private_key,
 )
-from kbpg.errors import CredentialsError
-from kbpg.local import sync_directory
 
 CA_KEY_FILE = "ca.key"
 

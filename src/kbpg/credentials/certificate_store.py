@@ -14,11 +14,11 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from kbpg.common.errors import CredentialsError, EncryptionError, describe_os_error
+from kbpg.common.local import EncodingError, decode_text
+from kbpg.common.secret import Secret
 from kbpg.credentials import storage
-from kbpg.errors import CredentialsError, EncryptionError, describe_os_error
 from kbpg.inventory.types import CA, CLIENT
-from kbpg.local import EncodingError, decode_text
-from kbpg.secret import Secret
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory

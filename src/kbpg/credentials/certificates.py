@@ -28,6 +28,8 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID, NameOID
 
+from kbpg.common.errors import CredentialsError, EncryptionError
+from kbpg.common.secret import Secret
 from kbpg.credentials import storage
 from kbpg.credentials.certificate_store import (
     FORMER_CA_FILE,
@@ -44,9 +46,7 @@ from kbpg.credentials.certificate_store import (
     read_file,
     required_alt_names,
 )
-from kbpg.errors import CredentialsError, EncryptionError
 from kbpg.inventory.types import CA, CLIENT
-from kbpg.secret import Secret
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes

@@ -19,10 +19,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.x509.oid import NameOID
 
+from kbpg.common.errors import CredentialsError
+from kbpg.common.secret import Secret
 from kbpg.credentials import certificates, storage
 from kbpg.credentials.certificate_store import read_file
-from kbpg.errors import CredentialsError
-from kbpg.secret import Secret
 
 _ORGANIZATION = "kbpg client"
 _BLOCK = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)

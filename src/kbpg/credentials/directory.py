@@ -12,12 +12,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from kbpg.common.errors import EncryptionError, LockHeld, describe_os_error
+from kbpg.common.local import DIRECTORY_MODE, lock_directory, replace_file, sync_directory
 from kbpg.credentials import age, members, rotation, storage
 from kbpg.credentials.members import Member
 from kbpg.credentials.storage import MEMBERS_FILE, encrypted_path, is_encrypted, plain_path
-from kbpg.errors import EncryptionError, LockHeld, describe_os_error
 from kbpg.inventory.model import Inventory
-from kbpg.local import DIRECTORY_MODE, lock_directory, replace_file, sync_directory
 
 GITIGNORE = f"""\
 # Written by kbpg: only encrypted and public files may be committed.

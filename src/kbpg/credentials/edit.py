@@ -6,10 +6,10 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
+from kbpg.common.errors import CredentialsError, describe_os_error
+from kbpg.common.local import EncodingError, decode_text
+from kbpg.common.secret import Secret
 from kbpg.credentials import file, rotation, storage
-from kbpg.errors import CredentialsError, describe_os_error
-from kbpg.local import EncodingError, decode_text
-from kbpg.secret import Secret
 
 
 def _read_lines(path: Path) -> list[str]:

@@ -10,6 +10,7 @@ from datetime import datetime
 from functools import cached_property
 from pathlib import Path
 
+from kbpg.common.errors import CredentialsError
 from kbpg.credentials.certificate_store import LeafCertificate, read_file
 from kbpg.credentials.certificates import (
     DEFAULT_VERIFY_FLAGS,
@@ -21,7 +22,6 @@ from kbpg.credentials.certificates import (
     parse_private_key,
     sort_chain,
 )
-from kbpg.errors import CredentialsError
 from kbpg.inventory.model import Inventory
 
 

@@ -19,6 +19,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from kbpg.common.errors import CredentialsError, describe_os_error
+from kbpg.common.local import EncodingError, decode_text
+from kbpg.common.secret import Secret
 from kbpg.credentials import storage
 from kbpg.credentials.model import (
     EXTERNAL_SECRET_NAMES,
@@ -33,10 +36,7 @@ from kbpg.credentials.model import (
     role_password_name,
 )
 from kbpg.credentials.scram import is_verifier
-from kbpg.errors import CredentialsError, describe_os_error
 from kbpg.inventory.types import METRICS_ROLE
-from kbpg.local import EncodingError, decode_text
-from kbpg.secret import Secret
 
 # --- Password validation: every service and client must handle a password unchanged ---
 

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from kbpg.common.errors import EncryptionError, describe_os_error
+from kbpg.common.local import EncodingError, decode_text, expand_tilde
 from kbpg.credentials import age
-from kbpg.errors import EncryptionError, describe_os_error
-from kbpg.local import EncodingError, decode_text, expand_tilde
 
 _HEADER = "# These keys can decrypt the files in this directory. Change them with: kbpg credentials members\n"
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from kbpg.secret import Secret
+from kbpg.common.secret import Secret
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory

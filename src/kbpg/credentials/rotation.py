@@ -16,6 +16,10 @@ from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 
+from kbpg.common.errors import CredentialsError, LockHeld, UsageError, describe_os_error
+from kbpg.common.local import is_locked
+from kbpg.common.secret import Secret
+from kbpg.common.wait import Poll
 from kbpg.credentials import storage
 from kbpg.credentials.file import ParsedCredentialsFile, complete_credentials, load, render, write
 from kbpg.credentials.model import (
@@ -26,10 +30,6 @@ from kbpg.credentials.model import (
     generate_password,
     role_password_name,
 )
-from kbpg.errors import CredentialsError, LockHeld, UsageError, describe_os_error
-from kbpg.local import is_locked
-from kbpg.secret import Secret
-from kbpg.wait import Poll
 
 ROTATABLE_PASSWORDS = MappingProxyType(
     {

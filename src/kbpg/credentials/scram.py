@@ -16,7 +16,7 @@ import stringprep
 import unicodedata
 from functools import lru_cache
 
-from kbpg.secret import Secret
+from kbpg.common.secret import Secret
 
 ITERATIONS = 4096
 """PostgreSQL's default (`scram_iterations`), the minimum of RFC 7677."""

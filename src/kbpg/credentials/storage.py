@@ -12,8 +12,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from kbpg.errors import CredentialsError, EncryptionError, describe_os_error
-from kbpg.local import lock_directory, replace_file, sync_directory
+from kbpg.common.errors import CredentialsError, EncryptionError, describe_os_error
+from kbpg.common.local import lock_directory, replace_file, sync_directory
 
 SUFFIX = ".age"
 MEMBERS_FILE = "kbpg-members.txt"

@@ -1,0 +1,1 @@
+"""Inject faults and load, and measure what clients see."""

@@ -6,6 +6,8 @@ from collections.abc import Callable
 
 from kbpg.cluster.replicas import list_switchover_candidates
 from kbpg.cluster.switchover import switchover
+from kbpg.common.errors import NotConverged, UsageError
+from kbpg.common.wait import Poll
 from kbpg.drills import host_faults, stalls, virtual_ip
 from kbpg.drills.hooks import DrillHooks, with_additions
 from kbpg.drills.model import Drill, undo_on_target, uniform_goals
@@ -13,13 +15,11 @@ from kbpg.drills.observer import DrillCluster, wait_until_healthy
 from kbpg.drills.undo import UndoKind, UndoStep
 from kbpg.engine.capability import Capabilities
 from kbpg.engine.context import Context
-from kbpg.errors import NotConverged, UsageError
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport.host import Writer
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import Fault
 from kbpg.operations.restart import restart_nodes
 from kbpg.services.layout import PATRONI, PGBOUNCER, host_paths
-from kbpg.wait import Poll
 
 # --- Faults ---
 

@@ -8,7 +8,7 @@ from psycopg.sql import SQL, Composed, Identifier
 
 from kbpg.drills.workload import TABLE
 from kbpg.engine.context import Context
-from kbpg.hosts.sql import SAFE_SEARCH_PATH, Login
+from kbpg.engine.transport.sql import SAFE_SEARCH_PATH, Login
 from kbpg.inventory.types import DRILL_DATABASE
 
 

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import secrets
 
+from kbpg.common.errors import KbpgError, NotConverged, UsageError
+from kbpg.common.local import load_host_script, parallel_map
+from kbpg.common.wait import Poll
+from kbpg.drills.lab.docker import PREFIX
 from kbpg.drills.observer import DrillCluster
 from kbpg.engine.context import Context
-from kbpg.errors import KbpgError, NotConverged, UsageError
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport.host import Writer
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
-from kbpg.lab.docker import PREFIX
-from kbpg.local import load_host_script, parallel_map
 from kbpg.operations.patroni_pause import CRASH, FREEZE
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import ClusterFact
-from kbpg.wait import Poll
 
 # --- Crashed and frozen processes ---
 
@@ -222,7 +222,7 @@ def is_lab_inventory(inventory: Inventory) -> bool:
 
     Queries only the local Docker daemon, not the hosts. Without a daemon, it is not a lab.
     """
-    from kbpg.lab.lab import status
+    from kbpg.drills.lab.lab import status
 
     try:
         lab = status(inventory.directory)

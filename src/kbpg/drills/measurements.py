@@ -12,6 +12,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from kbpg.common.local import replace_file
+from kbpg.common.version import kbpg_version
 from kbpg.drills.catalogue import all_drills
 from kbpg.drills.observer import NODE_POLL_INTERVAL
 from kbpg.drills.run import DrillResult, Event
@@ -19,8 +21,6 @@ from kbpg.drills.workload import AccessPath, Attempt, AttemptOutcome, ClientMix
 from kbpg.engine.capability import Capabilities
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import RecoveryPrediction, predict_recovery_time
-from kbpg.local import replace_file
-from kbpg.version import kbpg_version
 
 BIN_SECONDS = 0.25
 """Seconds per data point of the chart."""

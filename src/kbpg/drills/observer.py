@@ -17,20 +17,20 @@ from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import assess
 from kbpg.cluster.node_progress import NodeProgress
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
+from kbpg.common.errors import HostError, NotConverged
+from kbpg.common.wait import Poll
 from kbpg.drills.workload import Workload, connect_as_application
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import CLUSTER, Runtime
 from kbpg.engine.options import Options
-from kbpg.errors import HostError, NotConverged
-from kbpg.hosts import rest
-from kbpg.hosts.host import Writer
-from kbpg.hosts.reconnecting import ReconnectingHosts, connect_one
-from kbpg.hosts.settings import Recorder
+from kbpg.engine.transport import rest
+from kbpg.engine.transport.host import Writer
+from kbpg.engine.transport.reconnecting import ReconnectingHosts, connect_one
+from kbpg.engine.transport.settings import Recorder
 from kbpg.inventory.model import Inventory
 from kbpg.services.patroni import ClusterFact, NodeFact, NodeStatus
-from kbpg.wait import Poll
 
 # --- Connections ---
 

@@ -13,6 +13,8 @@ from typing import Any
 
 import psycopg
 
+from kbpg.common.errors import HostError, KbpgError, Unreachable, UsageError
+from kbpg.common.phases import Progress
 from kbpg.drills import database, host_faults
 from kbpg.drills import undo as note
 from kbpg.drills.catalogue import RANDOM, all_drills, find_drill_by_name
@@ -37,11 +39,9 @@ from kbpg.drills.workload import (
     monotonic_since,
 )
 from kbpg.engine.capability import Capabilities
-from kbpg.errors import HostError, KbpgError, Unreachable, UsageError
-from kbpg.hosts import sql
+from kbpg.engine.transport import sql
 from kbpg.inventory.access_rules import application_needs_pooler
 from kbpg.inventory.model import Inventory
-from kbpg.phases import Progress
 
 # --- Selecting drills, before any host is contacted ---
 

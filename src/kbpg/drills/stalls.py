@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from kbpg.common.errors import KbpgError, NotConverged
+from kbpg.common.local import load_host_script
+from kbpg.common.wait import Poll
 from kbpg.drills.observer import DrillCluster
-from kbpg.errors import KbpgError, NotConverged
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport.host import Writer
 from kbpg.inventory.model import Inventory
-from kbpg.local import load_host_script
 from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.layout import PATRONI
-from kbpg.wait import Poll
 
 MARGIN = 60
 """Seconds on top of the configured limit, after which the drill fails and the processes resume by themselves."""

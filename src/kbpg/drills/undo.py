@@ -17,22 +17,22 @@ from pathlib import Path
 
 from psycopg.sql import SQL, Identifier
 
+from kbpg.cluster.workflow import DRILL_STATE_FILE, OpeningSession, UnfinishedWork
+from kbpg.common.errors import HostError, KbpgError, LockHeld
+from kbpg.common.local import replace_file, sync_directory
+from kbpg.common.phases import Begins, Phase, Progress, RecordedProgress
 from kbpg.drills import host_faults, stalls
 from kbpg.drills.observer import DrillCluster, reconnecting_host_links
 from kbpg.engine.capability import Capabilities, HookKind, Hooks
 from kbpg.engine.context import Context
 from kbpg.engine.options import Options
-from kbpg.errors import HostError, KbpgError, LockHeld
-from kbpg.hosts import sql
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.host import Writer
 from kbpg.inventory.types import DRILL_DATABASE
-from kbpg.local import replace_file, sync_directory
 from kbpg.operations.patroni_pause import CONTINUE
-from kbpg.phases import Begins, Phase, Progress, RecordedProgress
 from kbpg.services.docker import main_containers
 from kbpg.services.layout import OWNER, PATRONI, PGBOUNCER, host_paths
-from kbpg.workflow import DRILL_STATE_FILE, OpeningSession, UnfinishedWork
 
 
 class DrillPhase(Phase):

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from kbpg.common.errors import NotConverged, Refused
+from kbpg.common.wait import Poll
 from kbpg.drills.observer import DrillCluster, RunningDrill
-from kbpg.errors import NotConverged, Refused
 from kbpg.services.layout import PGBOUNCER
 from kbpg.services.virtual_ip import AddressesFact, ReachableFact, holders
-from kbpg.wait import Poll
 
 MOVE_TIMEOUT = 15.0
 POLL_INTERVAL = 0.05

@@ -17,12 +17,12 @@ from typing import Any
 
 import psycopg
 
+from kbpg.common.errors import HostError, NotConverged
+from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
-from kbpg.errors import HostError, NotConverged
 from kbpg.inventory.client_timeouts import FAST_DETECTION_OPTIONS
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.services.connection_strings import ca_file_path, tls_verify_options
-from kbpg.wait import Poll
 
 # --- Attempts ---
 

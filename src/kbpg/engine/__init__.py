@@ -1,0 +1,1 @@
+"""Read the hosts, compare and fix, without knowing any particular service."""

@@ -17,20 +17,20 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
+from kbpg.common.errors import HostError, WriteOutage
+from kbpg.common.local import parallel_map
+from kbpg.common.wait import Poll
 from kbpg.credentials.scram import is_verifier
 from kbpg.engine.compare import Comparison
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.lock import to_user_error
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Runtime, Undo
-from kbpg.errors import HostError, WriteOutage
-from kbpg.hosts import sql
-from kbpg.hosts.host import Reader
-from kbpg.hosts.sql import Login
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.host import Reader
+from kbpg.engine.transport.sql import Login
 from kbpg.inventory.access_rules import application_needs_pooler
 from kbpg.inventory.prediction import Fault, predict_recovery_time
-from kbpg.local import parallel_map
-from kbpg.wait import Poll
 
 MAX_WRITE_GAP = 5.0
 """Seconds without a write, beyond the expected downtime, that count as an outage. HAProxy may hold a connection for

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
+from kbpg.common.errors import KbpgError
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.lock import to_user_error
 from kbpg.engine.model import Change, Impact, Placed, Stage, Status, Step, Unknown
-from kbpg.errors import KbpgError
 
 if TYPE_CHECKING:
     from kbpg.inventory.admissions import Admission

@@ -7,9 +7,9 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from kbpg.engine.capability import Capabilities
-from kbpg.hosts.host import format_ssh_command
-from kbpg.hosts.sql import Login
-from kbpg.hosts.trust import TlsState
+from kbpg.engine.transport.host import format_ssh_command
+from kbpg.engine.transport.sql import Login
+from kbpg.engine.transport.trust import TlsState
 from kbpg.inventory.topology import Topology
 from kbpg.on_host.own_sessions import (
     own_settings,

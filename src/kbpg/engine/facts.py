@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any, ClassVar, Generic, TypeVar, cast
 
-from kbpg.hosts.host import Output, Reader
-from kbpg.hosts.rest import REQUEST_TIMEOUT
-from kbpg.hosts.sql import Login
+from kbpg.engine.transport.host import Output, Reader
+from kbpg.engine.transport.rest import REQUEST_TIMEOUT
+from kbpg.engine.transport.sql import Login
 
 T_co = TypeVar("T_co", covariant=True)
 

@@ -10,6 +10,8 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
+from kbpg.common.errors import HostError
+from kbpg.common.local import parallel_map
 from kbpg.engine.context import Context
 from kbpg.engine.facts import (
     CallFact,
@@ -28,11 +30,9 @@ from kbpg.engine.facts import (
     SqlFact,
 )
 from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Runtime
-from kbpg.errors import HostError
-from kbpg.hosts import rest, sql
-from kbpg.hosts.host import Reader, Writer
-from kbpg.hosts.sql import Login
-from kbpg.local import parallel_map
+from kbpg.engine.transport import rest, sql
+from kbpg.engine.transport.host import Reader, Writer
+from kbpg.engine.transport.sql import Login
 
 MAX_WORKERS = 16
 """Maximum number of threads for each host. Each may hold a connection to PostgreSQL."""

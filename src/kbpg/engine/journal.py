@@ -29,12 +29,12 @@ from urllib.parse import quote, quote_plus
 
 import yaml
 
+from kbpg.common.errors import KbpgError
+from kbpg.common.local import current_username, is_locked
+from kbpg.common.secret import MASK, Secret, mask_sql_passwords
+from kbpg.common.version import kbpg_version
 from kbpg.credentials.model import all_secrets
-from kbpg.errors import KbpgError
 from kbpg.inventory.build_args import secret_args
-from kbpg.local import current_username, is_locked
-from kbpg.secret import MASK, Secret, mask_sql_passwords
-from kbpg.version import kbpg_version
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context

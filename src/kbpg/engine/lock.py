@@ -22,11 +22,11 @@ from functools import partial
 from pathlib import PurePath
 from typing import Protocol
 
+from kbpg.common.errors import ConnectionLost, HostError, KbpgError, LockHeld, LockLost, Refused
+from kbpg.common.local import load_host_script, parallel_map
 from kbpg.engine.facts import NotKnown
-from kbpg.errors import ConnectionLost, HostError, KbpgError, LockHeld, LockLost, Refused
-from kbpg.hosts.host import BackgroundProcess, Reader
-from kbpg.hosts.settings import HeldLock
-from kbpg.local import load_host_script, parallel_map
+from kbpg.engine.transport.host import BackgroundProcess, Reader
+from kbpg.engine.transport.settings import HeldLock
 
 LOCK_DIRECTORY = "/run"
 """The directory of the lock files: writable only by root, and empty after a reboot."""

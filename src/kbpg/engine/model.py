@@ -15,10 +15,10 @@ from dataclasses import dataclass, replace
 from enum import Enum, IntEnum, StrEnum
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar, runtime_checkable
 
+from kbpg.common.errors import HostError, NotConverged, Refused
+from kbpg.common.wait import Poll
 from kbpg.engine.facts import Fact, Facts, FactsByHost
-from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.hosts.host import DEFAULT_TIMEOUT, BackgroundProcess, Output, ShellQuery, Writer
-from kbpg.wait import Poll
+from kbpg.engine.transport.host import DEFAULT_TIMEOUT, BackgroundProcess, Output, ShellQuery, Writer
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context

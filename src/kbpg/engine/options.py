@@ -8,13 +8,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from kbpg.common.local import DEFAULT_INVENTORY, INVENTORY_VARIABLE, STATE_DIRECTORY
 from kbpg.engine.capability import Capabilities
-from kbpg.hosts.options import ConnectOptions
-from kbpg.local import DEFAULT_INVENTORY, INVENTORY_VARIABLE, STATE_DIRECTORY
+from kbpg.engine.transport.options import ConnectOptions
 
 if TYPE_CHECKING:
     from kbpg.engine.journal import Journal
-    from kbpg.needs import Needs
+    from kbpg.engine.needs import Needs
 
 
 def _mask_nothing(text: str) -> str:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import FactsByHost
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport.host import Writer
 
 
 class Preparation:

@@ -11,6 +11,9 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from kbpg.common.errors import HostError, KbpgError, NotConverged, WriteOutage
+from kbpg.common.local import parallel_map
+from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.engine.canary import RecordedChange, RollbackLog, RollbackResult, WriteCanary
 from kbpg.engine.compare import Comparison, NullListener, ProgressListener, Report, ResourceOutcome, compare
 from kbpg.engine.context import Context
@@ -32,10 +35,7 @@ from kbpg.engine.model import (
     Status,
     Step,
 )
-from kbpg.errors import HostError, KbpgError, NotConverged, WriteOutage
-from kbpg.hosts.host import Writer
-from kbpg.local import parallel_map
-from kbpg.phases import Begins, Phase, Progress
+from kbpg.engine.transport.host import Writer
 
 # --- Fixing a stage ---
 

@@ -1,0 +1,1 @@
+"""Explain the cluster's state: `status`, `diagnose` and its repairs, and `validate`."""

@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from kbpg.cluster.replicas import find_primary
+from kbpg.common.errors import HostError
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError
-from kbpg.hosts import sql
+from kbpg.engine.transport import sql
 from kbpg.services import pgbouncer
 
 _SESSIONS_QUERY = """

@@ -5,20 +5,20 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 
+from kbpg.common.wait import Poll
 from kbpg.engine.facts import Fact, Facts, FactsByHost, SqlFact
 from kbpg.engine.model import CLUSTER
+from kbpg.engine.transport.host import Reader
+from kbpg.engine.transport.sql import Login
 from kbpg.health.late_answers import LateAnswers, timed_out_queries
 from kbpg.health.query_threads import QueryBatch
 from kbpg.health.slowness import Patience, find_slow_hosts
-from kbpg.hosts.host import Reader
-from kbpg.hosts.sql import Login
 from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.path_mtu import has_narrow_path
 from kbpg.services.patroni import NodeFact
 from kbpg.services.pgbouncer import PoolerFact
 from kbpg.services.quorum import ConsensusMember, MemberFact
 from kbpg.services.virtual_ip import ClientQueryFact
-from kbpg.wait import Poll
 
 QUERY_TIMEOUT = 5.0
 """Seconds for one round of queries, based on measurements of a healthy five-host cluster on 2 cores (bench/)."""

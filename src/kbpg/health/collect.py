@@ -8,9 +8,11 @@ from dataclasses import replace
 
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import assess
+from kbpg.cluster.records.applied import APPLIED_STATE, with_recorded_images
+from kbpg.common.errors import HostError
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost, merge_facts
-from kbpg.errors import HostError
+from kbpg.engine.transport.host import Reader
 from kbpg.health.batch import QUERY_TIMEOUT, query_hosts
 from kbpg.health.diagnosis_hooks import DiagnosisHooks
 from kbpg.health.follow_up import follow_up_queries
@@ -24,8 +26,6 @@ from kbpg.health.queries import (
 )
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE, find_slow_hosts
 from kbpg.health.snapshot import UNEXPECTED_RESPONSE, Snapshot
-from kbpg.hosts.host import Reader
-from kbpg.records.applied import APPLIED_STATE, with_recorded_images
 from kbpg.services.serving import effective_context
 
 SECONDS_PER_DATABASE = 0.1

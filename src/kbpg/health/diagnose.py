@@ -11,11 +11,12 @@ from typing import Any
 
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.problem import Advice, ProblemKind
+from kbpg.common.errors import Exit, HostError
 from kbpg.engine.capability import Capabilities
 from kbpg.engine.context import Context
 from kbpg.engine.journal import Redactor
 from kbpg.engine.model import CLUSTER
-from kbpg.errors import Exit, HostError
+from kbpg.engine.transport.host import Reader
 from kbpg.health.batch import QUERY_TIMEOUT
 from kbpg.health.check import CONTAINER_FAULT, PRIMARY_BLOCKED, Check, Observation, observe_problems
 from kbpg.health.checks import (
@@ -44,7 +45,6 @@ from kbpg.health.collect import take_snapshot
 from kbpg.health.diagnosis_hooks import DiagnosisHooks
 from kbpg.health.finding import Action, Finding, Severity
 from kbpg.health.snapshot import UNEXPECTED_RESPONSE, Snapshot
-from kbpg.hosts.host import Reader
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.services.layout import PATRONI
 

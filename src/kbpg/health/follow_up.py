@@ -5,8 +5,6 @@ from __future__ import annotations
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactsByHost, merge_facts
 from kbpg.health.queries import SqlQueries, connectable_databases_fact, without_extra_logins
-from kbpg.resources.adoption import AdoptionCheck
-from kbpg.resources.preflight import has_unrecorded_data
 from kbpg.services.damaged_pages import (
     Page,
     RelationFact,
@@ -16,6 +14,8 @@ from kbpg.services.damaged_pages import (
 from kbpg.services.invalid_indexes import INVALID_INDEXES_QUERY
 from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RowsFact
+from kbpg.steps.resources.adoption import AdoptionCheck
+from kbpg.steps.resources.preflight import has_unrecorded_data
 
 
 def follow_up_queries(context: Context, facts: Facts) -> FactsByHost:

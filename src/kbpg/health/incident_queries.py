@@ -9,9 +9,9 @@ import shlex
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from kbpg.common.local import load_host_script
 from kbpg.engine.facts import ShellFact
-from kbpg.hosts.host import Output
-from kbpg.local import load_host_script
+from kbpg.engine.transport.host import Output
 
 SESSIONS_QUERY = """
 select pid, coalesce(usename::text, backend_type), coalesce(datname::text, ''), application_name,

@@ -5,13 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 
+from kbpg.common.wait import Poll
 from kbpg.engine.facts import Fact, Facts, FactsByHost, FactStore, NoAnswer, NotChecked, ShellFact, SqlFact
 from kbpg.engine.model import CLUSTER
+from kbpg.engine.transport.host import Reader
 from kbpg.health.query_threads import QueryBatch, result_or_error
 from kbpg.health.slowness import Patience, Slowness, SlownessFact, describe_queries, expected_script_seconds
-from kbpg.hosts.host import Reader
 from kbpg.services.path_mtu import PathMtuFact, has_narrow_path
-from kbpg.wait import Poll
 
 POLL_INTERVAL = 0.25
 """Seconds between checks for answers."""

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
+from kbpg.engine.transport.host import Reader
 from kbpg.health.batch import query_hosts
 from kbpg.health.slowness import find_slow_hosts
-from kbpg.hosts.host import Reader
 from kbpg.services.connectivity import ConnectivityFact
 
 RETRY_TIMEOUT = 4.0

@@ -16,8 +16,8 @@ from kbpg.cluster.assessment.verdict import Assessment, ClusterVerdict
 from kbpg.cluster.assessment.write_promise import WriteObstaclesFact, direct_sessions, pooled_sessions
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost, merge_facts
+from kbpg.engine.transport.host import Reader
 from kbpg.health.batch import query_hosts
-from kbpg.hosts.host import Reader
 from kbpg.services.container_files import WithoutDocker
 
 PROBES_TIMEOUT = 15.0

@@ -13,18 +13,12 @@ from kbpg.cluster.unlogged import UNLOGGED_QUERY
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Condition, Fact, FactsByHost, NotKnown, ShellFact
 from kbpg.engine.model import Placed, Step
+from kbpg.engine.transport.host import Output
+from kbpg.engine.transport.sql import Login
 from kbpg.health import incident_queries
 from kbpg.health.status_hooks import StatusHooks
-from kbpg.hosts.host import Output
-from kbpg.hosts.sql import Login
 from kbpg.inventory.types import read_only_database_name
 from kbpg.on_host.log_parsing.formats import lines_without_client_text
-from kbpg.resources import container
-from kbpg.resources.collations import COLLATIONS_QUERY
-from kbpg.resources.databases import VECTOR_DISTANCE_QUERY, extensions_fact
-from kbpg.resources.live_restore import DaemonFileFact
-from kbpg.resources.probe import Probe
-from kbpg.resources.versions import versions_fact
 from kbpg.services import pgbouncer
 from kbpg.services.alter_system import OVERRIDES_QUERY
 from kbpg.services.consensus import consensus_store, member_status_fact
@@ -55,6 +49,12 @@ from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.services.temp_files import TempFilesFact
 from kbpg.services.virtual_ip import ReachableFact, virtual_ip_queries
 from kbpg.steps.images import HAPROXY_IMAGE, PGBOUNCER_IMAGE
+from kbpg.steps.resources import container
+from kbpg.steps.resources.collations import COLLATIONS_QUERY
+from kbpg.steps.resources.databases import VECTOR_DISTANCE_QUERY, extensions_fact
+from kbpg.steps.resources.live_restore import DaemonFileFact
+from kbpg.steps.resources.probe import Probe
+from kbpg.steps.resources.versions import versions_fact
 from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE, host_tls_path
 
 LOG_LINES = 250

@@ -20,7 +20,7 @@ from kbpg.engine.facts import (
 )
 from kbpg.engine.gather import gather
 from kbpg.engine.model import CONTROLLER
-from kbpg.hosts.host import Reader
+from kbpg.engine.transport.host import Reader
 
 DECISION_TIMEOUT = 5.0
 """Seconds that a conditional query waits for the one that decides whether it is needed."""

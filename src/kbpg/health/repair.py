@@ -12,18 +12,19 @@ from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.consensus_members import remove_member
 from kbpg.cluster.patroni_change import request_patroni_change
 from kbpg.cluster.replicas import find_primary
+from kbpg.common.errors import KbpgError, NotConverged, Refused
+from kbpg.common.wait import Poll
 from kbpg.credentials.certificate_store import require_saved_to_disk
 from kbpg.engine.compare import ProgressListener
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.lock import to_user_error
 from kbpg.engine.model import CLUSTER, CONTROLLER, Runtime, Status, Step
 from kbpg.engine.run import Run
-from kbpg.errors import KbpgError, NotConverged, Refused
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.host import Writer
 from kbpg.health.check import HOST_FAULT
 from kbpg.health.diagnose import Diagnosis
 from kbpg.health.finding import Action, Finding, Repair, Severity, step_repair
-from kbpg.hosts import sql
-from kbpg.hosts.host import Writer
 from kbpg.operations.patroni_pause import resume
 from kbpg.operations.raft import reset_raft_log
 from kbpg.operations.reinit import await_streaming, reinitialize, restart_patroni, start_container
@@ -35,7 +36,6 @@ from kbpg.services.patroni import NodeFact
 from kbpg.services.raft import require_no_unfinished_rebuild
 from kbpg.services.templates import sql_identifier
 from kbpg.steps.partial_run import access_check_steps
-from kbpg.wait import Poll
 
 # --- Starting Docker ---
 

@@ -10,11 +10,13 @@ from typing import Any, TypeVar
 
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import Assessment, assess
+from kbpg.common.errors import HostError
+from kbpg.common.local import DEFAULT_INVENTORY
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.context import Context
 from kbpg.engine.facts import CountedFacts, Fact, Facts, NotChecked
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Resource, Step
-from kbpg.errors import HostError
+from kbpg.engine.transport.host import Reader
 from kbpg.health.batch import QUERY_TIMEOUT, query_hosts
 from kbpg.health.queries import (
     HealthQueries,
@@ -24,9 +26,7 @@ from kbpg.health.queries import (
 )
 from kbpg.health.slowness import Slowness, find_slow_hosts
 from kbpg.health.status_hooks import complete_assessment
-from kbpg.hosts.host import Reader
 from kbpg.inventory.hosts import Host
-from kbpg.local import DEFAULT_INVENTORY
 from kbpg.services.consensus_record import is_migration_due
 from kbpg.services.docker import ContainersFact
 from kbpg.services.haproxy import Server

@@ -8,14 +8,14 @@ from datetime import UTC, datetime
 
 from kbpg.cluster.assessment.queries import AssessmentQueries, PortFact
 from kbpg.cluster.assessment.verdict import Assessment, assess
+from kbpg.common.errors import HostError
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, SqlFact, merge_facts
-from kbpg.errors import HostError
+from kbpg.engine.transport.host import Reader
 from kbpg.health.batch import query_hosts
 from kbpg.health.promise_queries import catalog_queries, run_probes, status_probes, stored_result_queries
 from kbpg.health.slowness import STATUS_PATIENCE, find_slow_hosts
 from kbpg.health.status_hooks import StatusHooks, StatusSection, complete_assessment
-from kbpg.hosts.host import Reader
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import predict_recovery_times
 from kbpg.inventory.types import read_only_database_name

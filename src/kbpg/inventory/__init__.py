@@ -1,0 +1,1 @@
+"""The keys of inventory.yaml, and their validation."""

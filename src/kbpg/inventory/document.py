@@ -17,8 +17,8 @@ from typing import Any
 
 import yaml
 
-from kbpg.local import EncodingError, decode_text
-from kbpg.text import escape_unprintable
+from kbpg.common.local import EncodingError, decode_text
+from kbpg.common.text import escape_unprintable
 
 MAX_BYTES = 1_000_000
 """Size limit of an inventory file; five hosts need about 1 kB."""

@@ -20,8 +20,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from kbpg import local
-from kbpg.errors import InventoryError, UsageError, describe_os_error
+from kbpg.common import local
+from kbpg.common.errors import InventoryError, UsageError, describe_os_error
 from kbpg.inventory import document
 from kbpg.inventory.document import Loc, Node, Yaml11Boolean
 from kbpg.inventory.load import parse, read_inventory_bytes

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from kbpg.errors import KbpgError
+from kbpg.common.errors import KbpgError
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.parameter_effects import Sessions, find_consequence
 

@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING, Any, get_type_hints
 
 from pydantic import ValidationError
 
-from kbpg.errors import InventoryError, describe_os_error
+from kbpg.common.errors import InventoryError, describe_os_error
+from kbpg.common.local import DEFAULT_INVENTORY, expand_tilde, format_kbpg_command
+from kbpg.common.text import escape_unprintable
 from kbpg.inventory import document, rules, site_rules
 from kbpg.inventory.backup import KEY_ALIASES
 from kbpg.inventory.document import (
@@ -30,8 +32,6 @@ from kbpg.inventory.model import PLACEHOLDER_NAME_PREFIX, Inventory
 from kbpg.inventory.site import SiteSettings
 from kbpg.inventory.sources import SHARED_KEY, Sources, merge_shared
 from kbpg.inventory.types import LocalPath, Section, digit_separator_hint, section_model_of
-from kbpg.local import DEFAULT_INVENTORY, expand_tilde, format_kbpg_command
-from kbpg.text import escape_unprintable
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails

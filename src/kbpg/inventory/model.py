@@ -19,7 +19,8 @@ from pydantic import (
     model_validator,
 )
 
-from kbpg.errors import InventoryError, UsageError
+from kbpg.common.errors import InventoryError, UsageError
+from kbpg.common.local import expand_tilde
 from kbpg.inventory import document
 from kbpg.inventory.access import AccessSettings, RoleAccess
 from kbpg.inventory.backup import Backup
@@ -64,7 +65,6 @@ from kbpg.inventory.types import (
     Section,
     Text,
 )
-from kbpg.local import expand_tilde
 
 # --- Additional databases and roles ---
 

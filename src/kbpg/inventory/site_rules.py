@@ -6,14 +6,14 @@ import os
 from collections.abc import Iterator
 from operator import attrgetter
 
-from kbpg.errors import KbpgError
+from kbpg.common.errors import KbpgError
+from kbpg.common.secret import MASK, should_mask_setting_value
 from kbpg.inventory.document import Loc, format_value, version_tuple
 from kbpg.inventory.maintenance_rules import check_windows_of_sites
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.pools import pool_sizes, pooled_connections
 from kbpg.inventory.site import BEHAVIOR_KEYS, SHARED_KEYS, is_common_key
 from kbpg.inventory.types import METRICS_ROLE
-from kbpg.secret import MASK, should_mask_setting_value
 
 Violations = Iterator[tuple[Loc, str]]
 

@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from kbpg.errors import KbpgError, UsageError, describe_os_error
+from kbpg.common.errors import KbpgError, UsageError, describe_os_error
+from kbpg.common.local import bundled_file_path
+from kbpg.common.text import escape_unprintable
 from kbpg.inventory import document
 from kbpg.inventory.consensus import NewConsensus
 from kbpg.inventory.document import InventoryProblem, Loc
 from kbpg.inventory.edit import remove_key, set_string_value, set_value, to_yaml_string
 from kbpg.inventory.load import parse_and_validate
-from kbpg.local import bundled_file_path
-from kbpg.text import escape_unprintable
 
 COMBINED_POSTGRESQL_PORT = 5434
 """PostgreSQL's port on a host whose HAProxy has 5432 and 5433."""

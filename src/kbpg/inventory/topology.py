@@ -14,7 +14,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
-from kbpg.errors import Refused
+from kbpg.common.errors import Refused
 from kbpg.inventory.hosts import DbHost
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
 
-from kbpg.hosts.trust import TlsState
+from kbpg.engine.transport.trust import TlsState
 from kbpg.inventory import access_rules
 from kbpg.inventory.hba import REJECT, SCRAM, Connection, HbaRecord, first_match
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.model import Inventory
-from kbpg.resources.firewall import port_rules
+from kbpg.steps.resources.firewall import port_rules
 
 
 @dataclass(frozen=True)

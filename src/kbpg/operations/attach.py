@@ -11,11 +11,11 @@ import re
 from collections.abc import Sequence
 from itertools import zip_longest
 
+from kbpg.common.secret import Secret
 from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
-from kbpg.hosts.host import Writer
-from kbpg.hosts.trust import TLS_DIRECTORY
-from kbpg.secret import Secret
+from kbpg.engine.transport.host import Writer
+from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.services.layout import OWNER, PATRONI
 
 CONNECT_TIMEOUT = 5

@@ -10,16 +10,17 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
+from kbpg.common.errors import HostError, NotConverged
+from kbpg.common.local import parallel_map
+from kbpg.common.wait import Poll
 from kbpg.credentials import certificates
 from kbpg.credentials.ca_replacement import load_new_ca
 from kbpg.credentials.certificate_store import LeafCertificate
 from kbpg.engine.model import Placed, Runtime, Stage, Status
 from kbpg.engine.run import Run
-from kbpg.errors import HostError, NotConverged
-from kbpg.hosts import rest
-from kbpg.hosts.trust import TLS_DIRECTORY
+from kbpg.engine.transport import rest
+from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.inventory.types import CLIENT
-from kbpg.local import parallel_map
 from kbpg.services.consensus import consensus_store
 from kbpg.services.docker import signal_container_command
 from kbpg.services.files import FileFact
@@ -29,7 +30,6 @@ from kbpg.services.patroni import ConfigFact
 from kbpg.steps import PATRONI as PATRONI_STEP
 from kbpg.steps.node import HA_LOOP_MARGIN, IS_START_DELAYED, RELOAD_POSTGRESQL, CertificateFile
 from kbpg.steps.rotation import certificate_steps
-from kbpg.wait import Poll
 
 FORMER_CA, FORMER_CERTIFICATE = "former-ca.crt", "former.pem"
 """Next to Patroni's certificate. on_host/node/peer.py and on_host/node/tls.py use them only for the other site."""

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kbpg.common.errors import HostError, NotConverged
 from kbpg.credentials import client_certificates as store
 from kbpg.credentials.client_certificates import ClientCertificates
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, NotConverged
 from kbpg.inventory.access_rules import certificate_roles
 from kbpg.on_host.log_parsing.formats import lines_without_client_text
-from kbpg.resources.client_certificates import list_contents, list_fact, list_facts, merged_with_proxies
 from kbpg.services import pgbouncer
 from kbpg.services.files import FileFact
 from kbpg.services.layout import OWNER, PGBOUNCER, host_paths
+from kbpg.steps.resources.client_certificates import list_contents, list_fact, list_facts, merged_with_proxies
 
 
 def read_known(runtime: Runtime) -> ClientCertificates:

@@ -6,7 +6,7 @@ The order lets `kbpg apply-all` finish the work after an interruption at any poi
    cluster is healthy. Nothing has changed yet.
 2. Write the inventory. From here on, the next `apply-all` finishes a killed run.
 3. Apply the stages of step 02 that settings need (and steps 03 and 04 for a failover preset). Nodes restart one at a
-   time, in the order of `resources/rolling.py`.
+   time, in the order of `steps/resources/rolling.py`.
 4. On failure, restore the old inventory and roll the cluster back with the same stages.
 5. Read the effective values from every node, and compare them with PostgreSQL's interpretation from step 1.
 """
@@ -21,16 +21,14 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from kbpg.cluster.patroni_change import require_quorum
+from kbpg.common.errors import HostError, KbpgError, NotConverged
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.facts import Facts, LoginRejected, NotKnown, ShellFact, SqlFact
 from kbpg.engine.model import Runtime, Status, Step
 from kbpg.engine.run import Run
-from kbpg.errors import HostError, KbpgError, NotConverged
-from kbpg.hosts.host import Output
-from kbpg.hosts.sql import Login
+from kbpg.engine.transport.host import Output
+from kbpg.engine.transport.sql import Login
 from kbpg.inventory.edit import Edit, SettingChange, raise_if_problems, suggest_similar_name
-from kbpg.resources.parameter_recovery import StartupParameters
-from kbpg.resources.patroni import UNMANAGED_KEYS, desired_configuration, flatten_config, sizing_facts
 from kbpg.services.alter_system import Override, overrides_fact, parse_overrides
 from kbpg.services.files import content_digest
 from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI
@@ -40,6 +38,8 @@ from kbpg.services.patroni import HOT_STANDBY_LIMITS, ConfigFact, NodeFact, prim
 from kbpg.services.postgres import BLOCK_SIZE, KB, MB, MIN_WAL_KEEP_SIZE, PRELOAD_SETTING
 from kbpg.steps import CORE_STEPS, settings
 from kbpg.steps.partial_run import access_check_steps
+from kbpg.steps.resources.parameter_recovery import StartupParameters
+from kbpg.steps.resources.patroni import UNMANAGED_KEYS, desired_configuration, flatten_config, sizing_facts
 
 # --- Facts about PostgreSQL settings ---
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from kbpg.cluster.consensus_members import read_consensus, request_member_removal, take_leadership_from
 from kbpg.cluster.pooler_pause import PauseOptions
+from kbpg.common.errors import Refused
 from kbpg.engine.model import Runtime
-from kbpg.errors import Refused
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.operations import external_etcd, store_rebuild
 from kbpg.operations.consensus_bridge import Bridge
@@ -16,10 +16,10 @@ from kbpg.operations.failover import await_promotion
 from kbpg.operations.raft import Rebuild
 from kbpg.operations.raft_password import WritePatroniFiles, rotate_raft_password
 from kbpg.operations.store_rebuild import RebuildPlan
-from kbpg.resources.first_primary import choose_first_primary, prepare_empty_store
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import host_paths
 from kbpg.services.raft import move_raft_directory_aside
+from kbpg.steps.resources.first_primary import choose_first_primary, prepare_empty_store
 
 
 @dataclass(frozen=True)

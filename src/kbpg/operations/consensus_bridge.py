@@ -7,12 +7,6 @@ from dataclasses import dataclass, replace
 
 from kbpg.engine.context import Context
 from kbpg.engine.model import ABSENT, Change, Runtime
-from kbpg.resources.container import (
-    Container,
-    ContainerConfiguration,
-    ContainerSpec,
-)
-from kbpg.resources.image import ImageSpec
 from kbpg.services import external_etcd
 from kbpg.services.consensus import consensus_store
 from kbpg.services.docker import BRIDGE_CONTAINERS, inspect_images
@@ -20,6 +14,12 @@ from kbpg.services.files import make_directory
 from kbpg.services.layout import BRIDGE, OWNER, RAFT_VOTER, host_paths
 from kbpg.services.templates import templates_directory
 from kbpg.steps.images import patroni_image
+from kbpg.steps.resources.container import (
+    Container,
+    ContainerConfiguration,
+    ContainerSpec,
+)
+from kbpg.steps.resources.image import ImageSpec
 
 SCRIPT = "/etc/bridge/bridge.py"
 COMMAND_TIMEOUT = 60.0

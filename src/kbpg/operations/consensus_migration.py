@@ -16,20 +16,13 @@ from kbpg.cluster.consensus_members import read_consensus
 from kbpg.cluster.node_progress import NodeProgress, poll_while_advancing
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import REJOIN_TIMEOUT, restart_primary_in_place
+from kbpg.common.errors import NotConverged, Refused
+from kbpg.common.phases import Begins, Phase, RecordedProgress
 from kbpg.engine.context import Context
 from kbpg.engine.model import ABSENT, CONTROLLER, Change, Impact, Placed, Runtime, Stage
-from kbpg.errors import NotConverged, Refused
 from kbpg.inventory.model import ConsensusName
 from kbpg.operations.consensus import store_operations
 from kbpg.operations.consensus_bridge import Bridge
-from kbpg.phases import Begins, Phase, RecordedProgress
-from kbpg.resources.container import (
-    Container,
-    read_log_tail,
-)
-from kbpg.resources.image import Images
-from kbpg.resources.image_rollout import ImageCheckedRollout
-from kbpg.resources.rolling import OneNodeAtATime
 from kbpg.services.consensus_record import ConsensusRecord, with_store
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SPEC
 from kbpg.services.installed_certificates import certificate_facts, empty_hosts
@@ -42,6 +35,13 @@ from kbpg.services.state_file import CONSENSUS_STATE
 from kbpg.steps import consensus
 from kbpg.steps.images import patroni_image
 from kbpg.steps.node import patroni_container_resources, patroni_file_resources
+from kbpg.steps.resources.container import (
+    Container,
+    read_log_tail,
+)
+from kbpg.steps.resources.image import Images
+from kbpg.steps.resources.image_rollout import ImageCheckedRollout
+from kbpg.steps.resources.rolling import OneNodeAtATime
 
 
 def _preparation_stages(context: Context) -> list[Stage]:

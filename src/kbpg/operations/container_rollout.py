@@ -6,18 +6,18 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from kbpg.cluster.switchover_warnings import switchover_warnings
+from kbpg.common.errors import NotConverged
 from kbpg.engine.compare import ProgressListener, Report
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import Absent, Placed, Resource, Runtime, Stage, Status, Step, Want
 from kbpg.engine.run import Run
-from kbpg.errors import NotConverged
-from kbpg.resources.container import Container, MemoryLimit
-from kbpg.resources.image import Images
-from kbpg.resources.probe import Probe
-from kbpg.resources.versions import RecordedVersions
 from kbpg.services.docker import ContainersFact
 from kbpg.steps import all_steps
+from kbpg.steps.resources.container import Container, MemoryLimit
+from kbpg.steps.resources.image import Images
+from kbpg.steps.resources.probe import Probe
+from kbpg.steps.resources.versions import RecordedVersions
 
 
 @dataclass(frozen=True)

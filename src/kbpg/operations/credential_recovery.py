@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from kbpg.common.errors import HostError, Refused
+from kbpg.common.secret import Secret
 from kbpg.credentials import scram
 from kbpg.credentials.model import (
     BACKUP_KEY,
@@ -22,8 +24,7 @@ from kbpg.credentials.model import (
 from kbpg.engine.capability import Capabilities
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, Refused
-from kbpg.hosts.host import Reader, Writer
+from kbpg.engine.transport.host import Reader, Writer
 from kbpg.inventory.model import Inventory
 from kbpg.operations.password_adoption import (
     SecretsInUse,
@@ -31,7 +32,6 @@ from kbpg.operations.password_adoption import (
     find_invalid_passwords,
     read_secrets_in_use,
 )
-from kbpg.secret import Secret
 from kbpg.services.layout import OWNER, PATRONI, POOLER_USER, REPLICATION_USER, REWIND_USER
 
 APP_PASSWORD = "POSTGRES_APP_PASS"  # noqa: S105 (a name)

@@ -6,15 +6,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from kbpg.common.errors import HostError, Refused
+from kbpg.common.local import load_host_script
+from kbpg.common.meter import Meter, StallTimer
 from kbpg.engine.facts import ShellFact
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, Refused
-from kbpg.hosts.host import Output, Writer
-from kbpg.local import load_host_script
-from kbpg.meter import Meter, StallTimer
-from kbpg.resources.container import ONE_OFF_OPTIONS
+from kbpg.engine.transport.host import Output, Writer
 from kbpg.services.layout import DATA_COPIER, host_paths
 from kbpg.steps.images import patroni_image
+from kbpg.steps.resources.container import ONE_OFF_OPTIONS
 
 STALL_TIMEOUT = 600.0
 _AS_ROOT = ("--user=0:0", "--cap-add=CHOWN", "--cap-add=DAC_OVERRIDE", "--cap-add=FOWNER")

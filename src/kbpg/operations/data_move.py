@@ -16,24 +16,24 @@ from typing import TypeVar
 from kbpg.cluster.replicas import RoomFact
 from kbpg.cluster.restart import restart_primary_in_place
 from kbpg.cluster.shutdown import try_checkpoint
+from kbpg.common.errors import Refused
+from kbpg.common.local import load_host_script
+from kbpg.common.meter import format_bytes
+from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.engine.facts import Fact
 from kbpg.engine.lock import HostLocks
 from kbpg.engine.model import Impact, Runtime
-from kbpg.errors import Refused
-from kbpg.local import load_host_script
-from kbpg.meter import format_bytes
 from kbpg.operations.data_copy import copy_data, link_data, remove_copier
 from kbpg.operations.reboot import require_not_paused
-from kbpg.phases import Begins, Phase, Progress
-from kbpg.resources.files import ListingFact
-from kbpg.resources.preflight import IN_MEMORY_FILE_SYSTEMS
-from kbpg.resources.rolling import OneNodeAtATime
 from kbpg.services.checkpointer import stop_patroni_container
 from kbpg.services.docker import ContainersFact
 from kbpg.services.layout import PATRONI, PGBACKREST, PGBACKREST_BACKUP, SHUTDOWN_UNIT_DROP_INS, host_paths
 from kbpg.services.machine import DiskFact
 from kbpg.services.patroni import NodeFact
 from kbpg.services.volumes import Mounts, MountsFact
+from kbpg.steps.resources.files import ListingFact
+from kbpg.steps.resources.preflight import IN_MEMORY_FILE_SYSTEMS
+from kbpg.steps.resources.rolling import OneNodeAtATime
 
 T = TypeVar("T")
 JOURNAL = ".kbpg-move"  # also in templates/host/move_data.py

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
+from kbpg.common.errors import Refused
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
-from kbpg.errors import Refused
 from kbpg.services.external_etcd import ExternalEtcdFact, ExternalEtcdView, key_prefix
 
 

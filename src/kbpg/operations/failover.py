@@ -10,19 +10,19 @@ from kbpg.cluster.consensus_members import read_consensus
 from kbpg.cluster.node_progress import poll_while_advancing
 from kbpg.cluster.patroni_change import response_message, send_patroni_request
 from kbpg.cluster.replicas import recovery_state_fact
+from kbpg.common.errors import HostError, NotConverged, Refused
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.resources.container import read_log_tail
-from kbpg.resources.wal_position import (
+from kbpg.services.layout import PATRONI
+from kbpg.services.patroni import NodeFact, NodeStatus
+from kbpg.services.quorum import Consensus
+from kbpg.steps.resources.container import read_log_tail
+from kbpg.steps.resources.wal_position import (
     NO_DATA,
     WalPosition,
     most_advanced_host,
     read_wal_positions,
 )
-from kbpg.services.layout import PATRONI
-from kbpg.services.patroni import NodeFact, NodeStatus
-from kbpg.services.quorum import Consensus
 
 # --- Safety checks (pure functions) ---
 

@@ -11,12 +11,11 @@ from dataclasses import dataclass
 
 from kbpg.cluster.node_progress import NodeProgress
 from kbpg.cluster.switchover import write_directly
+from kbpg.common.errors import HostError, NotConverged, Refused
+from kbpg.common.local import load_host_script
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.hosts.host import Writer
-from kbpg.local import load_host_script
+from kbpg.engine.transport.host import Writer
 from kbpg.operations.failover import PROMOTION_TIMEOUT, fail_over, read_failover_state
-from kbpg.resources.wal_position import most_advanced_host, read_wal_positions
 from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import (
     LEADER_ROLES,
@@ -26,6 +25,7 @@ from kbpg.services.patroni import (
     NodeStatus,
     synchronous_node_count,
 )
+from kbpg.steps.resources.wal_position import most_advanced_host, read_wal_positions
 
 _KILL = (
     'pid=$(timeout 10 docker inspect -f "{{.State.Pid}}" "$1") && { [ "$pid" = 0 ] || kill -KILL "$pid"; }'

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
+from kbpg.common.secret import Secret
 from kbpg.engine.capability import HookKind, Hooks
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact
 from kbpg.engine.model import Runtime
 from kbpg.inventory.model import Inventory
-from kbpg.secret import Secret
 
 
 @dataclass(frozen=True)

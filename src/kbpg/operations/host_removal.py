@@ -17,15 +17,14 @@ from kbpg.cluster.disruption import require_remaining_nodes_connect
 from kbpg.cluster.patroni_change import patch_dynamic_config, wake_patroni
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.switchover import switchover
+from kbpg.common.errors import KbpgError, NotConverged, Refused
 from kbpg.engine.context import Context
 from kbpg.engine.model import Impact, Runtime
-from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.inventory.cdc import member_slot_name
 from kbpg.inventory.hosts import DbHost, Host, ProxyHost
 from kbpg.inventory.model import Inventory
 from kbpg.operations import uninstall
 from kbpg.operations.consensus import store_operations
-from kbpg.resources.etcd import discard_member
 from kbpg.services.checkpointer import stop_patroni_container
 from kbpg.services.consensus import consensus_store
 from kbpg.services.files import directory_timestamp
@@ -37,6 +36,7 @@ from kbpg.services.raft import move_raft_directory_aside
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.virtual_ip import AddressesFact
 from kbpg.steps.consensus import member_directories
+from kbpg.steps.resources.etcd import discard_member
 
 SLOT_MARGIN = 40.0
 """Seconds, on top of `ttl`, for Patroni to drop a slot. That of a dead host stays active for wal_sender_timeout."""

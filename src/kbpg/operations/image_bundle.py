@@ -14,13 +14,13 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from kbpg.common.errors import HostError, Refused, UsageError
 from kbpg.engine.context import Context
 from kbpg.engine.journal import tee
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, Refused, UsageError
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport.host import Writer
 from kbpg.operations.images import cluster_images, hosts_architecture
-from kbpg.resources import image
+from kbpg.steps.resources import image
 
 MANIFEST, ARCHIVE = "images.json", "images.tar.gz"
 CHUNK = 1 << 20

@@ -14,20 +14,20 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from functools import cached_property
 
+from kbpg.cluster.records.image_updates import UPDATE_PREFIX
+from kbpg.cluster.records.keeper import Records
+from kbpg.common.errors import KbpgError, Refused
+from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.engine.compare import ProgressListener
 from kbpg.engine.context import Context
 from kbpg.engine.lock import HostLocks, LockTaken
 from kbpg.engine.model import Runtime
-from kbpg.errors import KbpgError, Refused
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport.host import Writer
 from kbpg.operations import images
 from kbpg.operations.container_rollout import ContainerRollout
 from kbpg.operations.images import PackageChange
-from kbpg.phases import Begins, Phase, Progress
-from kbpg.records.image_updates import UPDATE_PREFIX
-from kbpg.records.keeper import Records
-from kbpg.resources import image
 from kbpg.services.docker import LABEL_REVISION, inspect_images
+from kbpg.steps.resources import image
 
 _FAILED_ROLLBACK_HINT = "run kbpg diagnose; kbpg apply-all returns to the last images that worked"
 

@@ -6,17 +6,17 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
+from kbpg.cluster.records.image_updates import UPDATE_PREFIX, ImageUpdates
+from kbpg.common.errors import CommandFailed, Refused
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
-from kbpg.errors import CommandFailed, Refused
-from kbpg.hosts.host import Writer
-from kbpg.records.image_updates import UPDATE_PREFIX, ImageUpdates
-from kbpg.resources import image
-from kbpg.resources.image import Images, ImageSpec
+from kbpg.engine.transport.host import Writer
 from kbpg.services.docker import inspect_images
 from kbpg.services.registry import rate_limit_hint
 from kbpg.steps import all_steps
 from kbpg.steps.images import with_build_revision
+from kbpg.steps.resources import image
+from kbpg.steps.resources.image import Images, ImageSpec
 
 # Some images have no shell, so the files are copied out of a container that never starts
 _DPKG_STATUS_SCRIPT = """

@@ -9,20 +9,20 @@ from __future__ import annotations
 from dataclasses import replace
 
 from kbpg.cluster.consensus_members import read_consensus
+from kbpg.common.errors import Refused
+from kbpg.common.local import format_kbpg_command, parallel_map
 from kbpg.engine.model import Runtime
-from kbpg.errors import Refused
 from kbpg.inventory.model import ConsensusName
-from kbpg.local import format_kbpg_command, parallel_map
 from kbpg.operations.consensus import store_operations
 from kbpg.operations.consensus_migration import Migration
 from kbpg.operations.raft import Rebuild, check_excluded_hosts_are_down, check_lost_hosts_are_excluded
-from kbpg.resources.first_primary import choose_first_primary
 from kbpg.services.consensus import consensus_store
 from kbpg.services.consensus_record import ConsensusRecord, with_store
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.installed_certificates import certificate_facts, empty_hosts
 from kbpg.services.layout import BRIDGE, PATRONI, PATRONI_STOP_TIMEOUT, RAFT_VOTER
 from kbpg.services.saved_logs import remove_container_keeping_log
+from kbpg.steps.resources.first_primary import choose_first_primary
 
 
 class MigrationRebuild:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
+from kbpg.common.errors import CommandFailed, HostError
 from kbpg.engine.model import Runtime
-from kbpg.errors import CommandFailed, HostError
-from kbpg.hosts.host import Writer
-from kbpg.resources import system
+from kbpg.engine.transport.host import Writer
+from kbpg.steps.resources import system
 
 _LIST_STATES = r"""
 command -v dpkg-query >/dev/null || exit 0

@@ -11,16 +11,16 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from kbpg.common.errors import CredentialsError
+from kbpg.common.secret import Secret
 from kbpg.credentials.file import ParsedCredentialsFile, value_problems
 from kbpg.engine.capability import Capabilities
 from kbpg.engine.facts import Facts, FactStore, NotKnown, merge_facts
 from kbpg.engine.gather import gather
 from kbpg.engine.model import CLUSTER
-from kbpg.errors import CredentialsError
-from kbpg.hosts.host import Reader
+from kbpg.engine.transport.host import Reader
 from kbpg.inventory.model import Inventory
 from kbpg.operations.hooks import OperationHooks
-from kbpg.secret import Secret
 from kbpg.services.layout import REPLICATION_USER, REWIND_USER, Layout
 from kbpg.services.patroni import REST_USER
 from kbpg.services.running_config import PatroniInUseFact, PoolerInUseFact, RunningPatroniConfig

@@ -38,13 +38,16 @@ from kbpg.cluster.combined_sites import await_replay, combine_sites
 from kbpg.cluster.patroni_change import wake_patroni
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions, pause_clients
 from kbpg.cluster.replicas import find_primary
+from kbpg.cluster.workflow import UnfinishedWork
+from kbpg.common.errors import CredentialsError, HostError, KbpgError, LockHeld, NotConverged
+from kbpg.common.phases import Begins, Phase, Progress
+from kbpg.common.secret import Secret
 from kbpg.credentials import rotation, storage
 from kbpg.credentials.scram import verifier_matches
 from kbpg.engine.compare import Report
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime, Status, Step
 from kbpg.engine.options import Options
-from kbpg.errors import CredentialsError, HostError, KbpgError, LockHeld, NotConverged
 from kbpg.operations.consensus import store_operations
 from kbpg.operations.password_verification import (
     log_in_to_pools,
@@ -52,12 +55,9 @@ from kbpg.operations.password_verification import (
     role_for_password_key,
     verify_passwords,
 )
-from kbpg.phases import Begins, Phase, Progress
-from kbpg.secret import Secret
 from kbpg.services.layout import POOLER_USER
 from kbpg.services.sql_facts import RolesFact
 from kbpg.steps import rotation as steps
-from kbpg.workflow import UnfinishedWork
 
 DB_HOST_PASSWORD_KEYS = frozenset(
     {"POSTGRES_SUPERPASS", "POSTGRES_REPLICATION_PASS", "POSTGRES_REWIND_PASS", "PATRONI_REST_PASS"}

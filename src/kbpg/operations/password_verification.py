@@ -16,22 +16,22 @@ from functools import partial
 from typing import Any
 
 from kbpg.cluster.patroni_change import UNAUTHORIZED
+from kbpg.common.errors import HostError, NotConverged
+from kbpg.common.local import run_in_background
+from kbpg.common.secret import Secret
+from kbpg.common.wait import Poll
 from kbpg.credentials.model import PASSWORDS, Credentials, role_password_name
 from kbpg.credentials.rotation import arguments_for_variables
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown, merge_facts
 from kbpg.engine.model import POLL_INTERVAL, Runtime
-from kbpg.errors import HostError, NotConverged
-from kbpg.hosts import rest, sql
-from kbpg.hosts.host import Reader
-from kbpg.hosts.sql import Login
+from kbpg.engine.transport import rest, sql
+from kbpg.engine.transport.host import Reader
+from kbpg.engine.transport.sql import Login
 from kbpg.inventory.access_rules import default_database
 from kbpg.inventory.pooler_processes import pooler_processes
 from kbpg.inventory.types import READ_SUFFIX
-from kbpg.local import run_in_background
 from kbpg.operations.access import accepts_password_on_proxy
-from kbpg.resources.patroni import RELOAD_MARGIN
-from kbpg.secret import Secret
 from kbpg.services import pgbouncer
 from kbpg.services.consensus import consensus_store
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
@@ -40,7 +40,7 @@ from kbpg.services.patroni import (
 )
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.tls_change import is_plaintext_allowed
-from kbpg.wait import Poll
+from kbpg.steps.resources.patroni import RELOAD_MARGIN
 
 WORKERS = 16
 """Number of endpoints that are tested concurrently."""

@@ -12,12 +12,12 @@ from datetime import UTC, datetime
 from typing import NoReturn
 
 from kbpg.cluster.patroni_change import UNKNOWN_OUTCOME_TIMEOUT, OutcomeUnknown, patch_dynamic_config
+from kbpg.common.errors import ConnectionLost, HostError, KbpgError, NotConverged
+from kbpg.common.wait import Poll
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import POLL_INTERVAL, Runtime
-from kbpg.errors import ConnectionLost, HostError, KbpgError, NotConverged
-from kbpg.resources.patroni import RELOAD_MARGIN
 from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY, ConfigFact, NodeFact
-from kbpg.wait import Poll
+from kbpg.steps.resources.patroni import RELOAD_MARGIN
 
 # --- Scripts that signal Patroni itself, not the container's first process; run them inside the container ---
 

@@ -18,27 +18,20 @@ from kbpg.cluster.consensus_members import read_consensus
 from kbpg.cluster.node_progress import poll_while_advancing
 from kbpg.cluster.patroni_change import request_patroni_change
 from kbpg.cluster.replicas import ReplicaInspector, why_not_stop_patroni
+from kbpg.cluster.workflow import OpeningSession, UnfinishedWork
+from kbpg.common.errors import HostError, NotConverged, Refused
+from kbpg.common.local import parallel_map
+from kbpg.common.phases import Begins, Phase, RecordedProgress
+from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import POLL_INTERVAL, Runtime
 from kbpg.engine.options import Options
-from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.hosts.trust import OLD_SUFFIX
-from kbpg.local import parallel_map
+from kbpg.engine.transport.trust import OLD_SUFFIX
 from kbpg.operations.reinit import (
     CLONE_STALL_TIMEOUT,
     describe_manual_command,
     patroni_stopped,
-)
-from kbpg.phases import Begins, Phase, RecordedProgress
-from kbpg.resources.container import read_log_tail
-from kbpg.resources.first_primary import allow_first_primary
-from kbpg.resources.wal_position import (
-    NO_DATA,
-    WalPosition,
-    describe_unknown_positions,
-    most_advanced_host,
-    read_wal_position,
 )
 from kbpg.services.checkpointer import restart_patroni_container, stop_patroni_container
 from kbpg.services.consensus import Raft, member_addresses
@@ -55,8 +48,15 @@ from kbpg.services.raft import move_raft_directory_aside, rebuild_start_time
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.steps.node import SECRETS_FILE, render_patroni_config, render_patroni_secrets
-from kbpg.wait import Poll
-from kbpg.workflow import OpeningSession, UnfinishedWork
+from kbpg.steps.resources.container import read_log_tail
+from kbpg.steps.resources.first_primary import allow_first_primary
+from kbpg.steps.resources.wal_position import (
+    NO_DATA,
+    WalPosition,
+    describe_unknown_positions,
+    most_advanced_host,
+    read_wal_position,
+)
 
 # --- Resetting an unreadable Raft log ---
 

@@ -42,15 +42,15 @@ from kbpg.cluster.switchover import (
     resume_when_writable,
     wake_patroni_while_paused,
 )
+from kbpg.common.errors import HostError, NotConverged, Refused
+from kbpg.common.local import detached_script, parallel_map
+from kbpg.common.phases import Begins, Phase, Progress
+from kbpg.common.wait import Poll
 from kbpg.credentials.rotation import RESUME_COMMAND
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import POLL_INTERVAL, Runtime
-from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.local import detached_script, parallel_map
 from kbpg.operations.patroni_pause import FREEZE, find_pause_mismatches
 from kbpg.operations.reinit import await_streaming
-from kbpg.phases import Begins, Phase, Progress
-from kbpg.resources.container import read_log_tail
 from kbpg.services.checkpointer import restart_patroni_container
 from kbpg.services.consensus import member_addresses
 from kbpg.services.layout import PATRONI
@@ -62,7 +62,7 @@ from kbpg.services.patroni import (
 )
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.raft import RaftPasswordMismatch, fetch_raft_status
-from kbpg.wait import Poll
+from kbpg.steps.resources.container import read_log_tail
 
 # --- Order of the Raft password change ---
 # Members with different passwords cannot communicate, so each side sees the other as down. At most one side has a

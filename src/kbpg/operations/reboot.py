@@ -11,19 +11,19 @@ from kbpg.cluster.disruption import require_proxy_returns
 from kbpg.cluster.pooler_route import await_local_routes
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.shutdown import WAIT_FACTOR, try_checkpoint
+from kbpg.common.errors import HostError, KbpgError, NotConverged, Refused
+from kbpg.common.wait import Poll
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.lock import HostLocks
 from kbpg.engine.model import Impact, Runtime
-from kbpg.errors import HostError, KbpgError, NotConverged, Refused
-from kbpg.hosts.reconnecting import ReconnectingHosts
+from kbpg.engine.transport.reconnecting import ReconnectingHosts
 from kbpg.operations import package_setup
-from kbpg.resources import system
-from kbpg.resources.rolling import OneNodeAtATime
 from kbpg.services.layout import PGBOUNCER
 from kbpg.services.machine import read_system_info
 from kbpg.services.patroni import NodeFact
 from kbpg.steps import s03_haproxy, s04_pgbouncer
-from kbpg.wait import Poll
+from kbpg.steps.resources import system
+from kbpg.steps.resources.rolling import OneNodeAtATime
 
 BOOT_TIMEOUT = 900.0
 """Seconds until SSH and Docker respond again, after the last checkpoint; a server's firmware takes minutes."""

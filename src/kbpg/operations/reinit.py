@@ -17,12 +17,11 @@ from kbpg.cluster.replicas import (
     why_not_stop_patroni,
 )
 from kbpg.cluster.restart import await_rewind
+from kbpg.common.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, KbpgError, NotConverged, Refused
-from kbpg.hosts.host import format_ssh_command
+from kbpg.engine.transport.host import format_ssh_command
 from kbpg.operations.tablespaces import FILE_OPERATION_TIMEOUT, clear_tablespaces, read_tablespace_locations
-from kbpg.resources.container import read_log_tail
 from kbpg.services.checkpointer import restart_patroni_container, stop_patroni_container
 from kbpg.services.consensus import consensus_store, member_addresses
 from kbpg.services.docker import DB_CONTAINERS, ContainersFact
@@ -32,6 +31,7 @@ from kbpg.services.node_work import Activity, NodeWorkFact
 from kbpg.services.patroni import CLONING_STATE, NodeFact, following_replicas
 from kbpg.services.raft import require_no_unfinished_rebuild
 from kbpg.services.volumes import MissingVolumesFact
+from kbpg.steps.resources.container import read_log_tail
 
 CLONE_STALL_TIMEOUT = 180.0
 """Seconds without progress while Patroni starts, clones and catches up."""

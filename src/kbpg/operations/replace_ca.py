@@ -12,6 +12,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Protocol
 
+from kbpg.common.errors import NotConverged, Refused
+from kbpg.common.local import format_kbpg_command
+from kbpg.common.phases import Begins, Phase, Progress
+from kbpg.common.secret import Secret
 from kbpg.credentials import ca_replacement as files
 from kbpg.credentials import certificate_store
 from kbpg.credentials.certificate_store import CA_FILE, CaStage, Pki
@@ -19,13 +23,9 @@ from kbpg.credentials.certificates import is_issued_by, parse_certificates, pki_
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import Runtime
-from kbpg.errors import NotConverged, Refused
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.topology import SiteRole
-from kbpg.local import format_kbpg_command
 from kbpg.operations import ca_replacement as operation
-from kbpg.phases import Begins, Phase, Progress
-from kbpg.secret import Secret
 from kbpg.services import installed_certificates as installed
 from kbpg.services.consensus import consensus_store
 from kbpg.services.site_changes import SharedChange

@@ -8,11 +8,11 @@ from dataclasses import dataclass, field, replace
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import restart_postgresql
+from kbpg.common.errors import Refused
 from kbpg.engine.model import Impact, Runtime, StartFailed
-from kbpg.errors import Refused
-from kbpg.resources.patroni import PrimarySettings
-from kbpg.resources.rolling import RestartOrder
 from kbpg.services.patroni import NodeFact
+from kbpg.steps.resources.patroni import PrimarySettings
+from kbpg.steps.resources.rolling import RestartOrder
 
 
 @dataclass

@@ -14,18 +14,18 @@ from kbpg.cluster.clone_size import require_disk_space
 from kbpg.cluster.node_progress import poll_while_advancing
 from kbpg.cluster.patroni_change import patch_dynamic_config, request_patroni_change
 from kbpg.cluster.replicas import ReplicaInspector
+from kbpg.common.errors import HostError, KbpgError, NotConverged, Refused
+from kbpg.common.local import load_host_script
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, KbpgError, NotConverged, Refused
-from kbpg.local import load_host_script
 from kbpg.operations import patroni_pause
 from kbpg.operations.reinit import await_streaming
 from kbpg.operations.tablespaces import clear_tablespaces, read_tablespace_locations
-from kbpg.resources.container import read_log_tail
 from kbpg.services.checkpointer import restart_patroni_container
 from kbpg.services.divergence import Branch, BranchFact
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact, streaming_replicas
+from kbpg.steps.resources.container import read_log_tail
 
 DIVERGED_SUFFIX = ".diverged-"
 TIMEOUT = 60.0

@@ -11,13 +11,15 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from kbpg.cluster.records.applied import APPLIED_STATE
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import CLUSTER, Placed, Runtime, Stage, Status, Step, on_each
 from kbpg.engine.run import Run
-from kbpg.records.applied import APPLIED_STATE
-from kbpg.resources.databases import PrimaryResource
-from kbpg.resources.patroni import (
+from kbpg.services.consensus_record import is_migration_due, record_facts, with_installed_store
+from kbpg.steps import s02_patroni
+from kbpg.steps.resources.databases import PrimaryResource
+from kbpg.steps.resources.patroni import (
     PARAMETER_PREFIX,
     DynamicConfig,
     NotPaused,
@@ -25,9 +27,7 @@ from kbpg.resources.patroni import (
     PrimarySettings,
     compare_standby_limits,
 )
-from kbpg.resources.rolling import RestartOrder
-from kbpg.services.consensus_record import is_migration_due, record_facts, with_installed_store
-from kbpg.steps import s02_patroni
+from kbpg.steps.resources.rolling import RestartOrder
 from kbpg.steps.settings import select_stages
 
 LAST_STEP_WITHOUT_SOURCE = 3

@@ -10,9 +10,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from kbpg import steps
+from kbpg.common.errors import NotConverged, Refused
+from kbpg.common.phases import Progress
 from kbpg.engine.model import Runtime
 from kbpg.engine.run import Run
-from kbpg.errors import NotConverged, Refused
 from kbpg.operations.failover import await_promotion
 from kbpg.operations.raft import (
     Rebuild,
@@ -20,16 +21,15 @@ from kbpg.operations.raft import (
     check_lost_hosts_are_excluded,
     patroni_container_state,
 )
-from kbpg.phases import Progress
-from kbpg.resources.first_primary import (
+from kbpg.services.docker import DB_CONTAINERS
+from kbpg.services.state_file import RAFT_REBUILD_STATE
+from kbpg.steps import consensus
+from kbpg.steps.resources.first_primary import (
     StoreInspector,
     StoreRebuildPhase,
     choose_first_primary,
     prepare_empty_store,
 )
-from kbpg.services.docker import DB_CONTAINERS
-from kbpg.services.state_file import RAFT_REBUILD_STATE
-from kbpg.steps import consensus
 
 
 @dataclass(frozen=True)

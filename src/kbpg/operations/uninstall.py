@@ -15,26 +15,16 @@ from functools import partial
 from typing import Any
 
 from kbpg.cluster.replicas import RoomFact
+from kbpg.common.errors import HostError, KbpgError, Refused
+from kbpg.common.local import load_host_script, parallel_map
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown, merge_facts
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, KbpgError, Refused
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport.host import Writer
 from kbpg.inventory.hosts import Role
 from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
 from kbpg.inventory.types import METRICS_ROLE, STREAM_ROLE
-from kbpg.local import load_host_script, parallel_map
 from kbpg.operations.consensus import store_operations
-from kbpg.resources.firewall import (
-    FIREWALL_UNIT,
-    FIREWALL_UNIT_PATH,
-    GUARD_FILE_PREFIX,
-    REMOVE_UNIT_SCRIPT,
-    systemd_unit_path,
-)
-from kbpg.resources.image import previous_image_name
-from kbpg.resources.live_restore import revert_live_restore
-from kbpg.resources.system import SYSCTL_FILE as SYSCTLS
 from kbpg.services import pgbouncer
 from kbpg.services.data_directory import (
     DataFact,
@@ -94,6 +84,16 @@ from kbpg.steps.images import (
     prometheus_image,
     proxy_images,
 )
+from kbpg.steps.resources.firewall import (
+    FIREWALL_UNIT,
+    FIREWALL_UNIT_PATH,
+    GUARD_FILE_PREFIX,
+    REMOVE_UNIT_SCRIPT,
+    systemd_unit_path,
+)
+from kbpg.steps.resources.image import previous_image_name
+from kbpg.steps.resources.live_restore import revert_live_restore
+from kbpg.steps.resources.system import SYSCTL_FILE as SYSCTLS
 
 # --- What is on the hosts, and whether it belongs to this cluster ---
 

@@ -1,0 +1,1 @@
+"""Read, call or configure one service on one host."""

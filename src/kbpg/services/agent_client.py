@@ -7,13 +7,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from kbpg.errors import CommandFailed, HostError
-from kbpg.hosts.host import Output
+from kbpg.common.errors import CommandFailed, HostError
+from kbpg.engine.transport.host import Output
 from kbpg.on_host.codec import FormatError, from_json
 from kbpg.on_host.protocol import PROGRESS, READY, STATUS, Failure, Reply, Request
 
 if TYPE_CHECKING:
-    from kbpg.hosts.host import BackgroundProcess, Writer
+    from kbpg.engine.transport.host import BackgroundProcess, Writer
 
 
 class AgentFailed(HostError):

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType
 
-from kbpg import durable, meter, wait, wal
+from kbpg.common import durable, meter, wait, wal
 from kbpg.on_host import as_owner, codec, own_sessions, protocol
 
 SOURCE_ROOT = Path(__file__).parents[2]

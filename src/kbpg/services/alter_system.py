@@ -8,10 +8,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from kbpg.common.errors import UsageError
+from kbpg.common.secret import MASK, should_mask_setting_value
 from kbpg.engine.context import Context
-from kbpg.errors import UsageError
 from kbpg.inventory.edit import parse_assignments
-from kbpg.secret import MASK, should_mask_setting_value
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import sql_identifier
 

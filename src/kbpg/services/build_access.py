@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
 from kbpg.engine.facts import ShellFact
-from kbpg.hosts.host import Output, Reader
+from kbpg.engine.transport.host import Output, Reader
 from kbpg.inventory.build_args import secret_args
 from kbpg.inventory.model import Inventory
 from kbpg.services.files import content_digest

@@ -9,12 +9,12 @@ from concurrent import futures
 from dataclasses import dataclass
 from typing import Any
 
+from kbpg.common.errors import HostError
+from kbpg.common.local import load_host_script, run_in_background
+from kbpg.common.meter import REPORT_INTERVAL, StallTimer, format_bytes, format_estimate
 from kbpg.engine.facts import ShellFact
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError
-from kbpg.hosts.host import Output
-from kbpg.local import load_host_script, run_in_background
-from kbpg.meter import REPORT_INTERVAL, StallTimer, format_bytes, format_estimate
+from kbpg.engine.transport.host import Output
 from kbpg.on_host.checkpointer import PROCESS_TITLE, CheckpointerProgress
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT
 

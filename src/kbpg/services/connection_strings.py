@@ -10,12 +10,12 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import quote, urlencode
 
+from kbpg.common.errors import CredentialsError, UsageError
+from kbpg.common.secret import MASK, Secret
 from kbpg.credentials.scram import is_verifier
-from kbpg.errors import CredentialsError, UsageError
-from kbpg.hosts.trust import ca_certificate_file
+from kbpg.engine.transport.trust import ca_certificate_file
 from kbpg.inventory import client_timeouts
 from kbpg.inventory.types import read_only_database_name
-from kbpg.secret import MASK, Secret
 
 if TYPE_CHECKING:
     from kbpg.credentials.model import Credentials

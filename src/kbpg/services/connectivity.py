@@ -6,11 +6,11 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
+from kbpg.common.local import parallel_map
 from kbpg.engine.facts import CallFact, Facts, ShellFact
-from kbpg.hosts.host import Output, Reader
+from kbpg.engine.transport.host import Output, Reader
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.model import Inventory
-from kbpg.local import parallel_map
 
 CONNECT_TIMEOUT = 2.0
 """Seconds; enough for one retransmission of the SYN."""

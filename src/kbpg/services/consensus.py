@@ -11,13 +11,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
+from kbpg.common.secret import Secret
 from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
-from kbpg.hosts.host import Reader, Writer
-from kbpg.hosts.trust import CERTIFICATE, KEY, TLS_DIRECTORY
+from kbpg.engine.transport.host import Reader, Writer
+from kbpg.engine.transport.trust import CERTIFICATE, KEY, TLS_DIRECTORY
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
-from kbpg.secret import Secret
 from kbpg.services import etcd, external_etcd, raft
 from kbpg.services.external_etcd import NOT_MANAGED, ExternalConsensus, ExternalEtcdFact, key_prefix
 from kbpg.services.files import AnyEntryFact

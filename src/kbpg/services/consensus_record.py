@@ -6,9 +6,9 @@ import json
 from dataclasses import asdict, dataclass
 from typing import cast, get_args
 
+from kbpg.common.errors import UsageError
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
-from kbpg.errors import UsageError
 from kbpg.inventory.model import ConsensusName
 from kbpg.inventory.rules import lacks_external_etcd
 from kbpg.services.data_directory import ownership_record_path, parse_json_object

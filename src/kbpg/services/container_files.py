@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from kbpg.engine.facts import ShellFact
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.services.docker import ContainerProbe
 
 CONTAINERS_DIR = "/var/lib/docker/containers"

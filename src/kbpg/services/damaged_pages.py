@@ -11,11 +11,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from kbpg.common.local import load_host_script
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost, ShellFact, SqlFact
-from kbpg.hosts.host import Output
-from kbpg.hosts.sql import Login
-from kbpg.local import load_host_script
+from kbpg.engine.transport.host import Output
+from kbpg.engine.transport.sql import Login
 from kbpg.services.docker import ContainerProbe
 from kbpg.services.layout import PATRONI, host_paths
 from kbpg.services.page_checksum import PAGE_SIZE, is_valid_page

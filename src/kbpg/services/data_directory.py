@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from kbpg.engine.facts import NotKnown, ShellFact
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.services.layout import Layout
 
 # --- The ownership record ---

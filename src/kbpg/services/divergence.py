@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from kbpg.common.wal import Fork, History, format_lsn, history_name, parse_lsn
 from kbpg.engine.facts import SqlFact
-from kbpg.hosts.sql import Login
-from kbpg.wal import Fork, History, format_lsn, history_name, parse_lsn
+from kbpg.engine.transport.sql import Login
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, TypeVar
 
 from kbpg.engine.facts import NotKnown, ShellFact
-from kbpg.hosts.host import SAME_OUTPUT, CombinedQueries, Output, Reader
+from kbpg.engine.transport.host import SAME_OUTPUT, CombinedQueries, Output, Reader
 from kbpg.inventory.model import Inventory
 from kbpg.services.layout import (
     ALERTMANAGER,

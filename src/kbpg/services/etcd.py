@@ -16,16 +16,16 @@ from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import Any
 
+from kbpg.common.secret import Secret
+from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, NotKnown
-from kbpg.hosts import rest
-from kbpg.hosts.host import Reader, Writer, journaled_change
+from kbpg.engine.transport import rest
+from kbpg.engine.transport.host import Reader, Writer, journaled_change
 from kbpg.inventory.types import CLIENT
-from kbpg.secret import Secret
 from kbpg.services.data_directory import parse_json_object
 from kbpg.services.layout import host_paths
 from kbpg.services.quorum import ConsensusMember, MemberFact
-from kbpg.wait import Poll
 
 TIMEOUT = 3.0
 PEER_TIMEOUT, DISPLAY_PEER_TIMEOUT = 1.5, 1.0

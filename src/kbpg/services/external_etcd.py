@@ -12,15 +12,15 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
 
+from kbpg.common.errors import Refused
+from kbpg.common.secret import Secret
 from kbpg.credentials.model import ETCD_PASSWORD
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.errors import Refused
-from kbpg.hosts import rest
-from kbpg.hosts.host import Reader
+from kbpg.engine.transport import rest
+from kbpg.engine.transport.host import Reader
 from kbpg.inventory.external_etcd import EtcdEndpoint, ExternalEtcd
 from kbpg.inventory.model import Inventory
-from kbpg.secret import Secret
 from kbpg.services import etcd
 from kbpg.services.data_directory import parse_json_object
 from kbpg.services.quorum import Consensus, ConsensusMember, ConsensusSummary, MemberFact

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from typing import ClassVar
 
 from kbpg.engine.facts import NotKnown, ShellFact
-from kbpg.hosts.host import CombinedQueries, Output, Writer
+from kbpg.engine.transport.host import CombinedQueries, Output, Writer
 
 # --- One `stat` for many paths ---
 

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from kbpg.engine.facts import NotKnown, RestFact, ShellFact
-from kbpg.hosts.host import Output
-from kbpg.hosts.trust import OLD_SUFFIX
+from kbpg.engine.transport.host import Output
+from kbpg.engine.transport.trust import OLD_SUFFIX
 from kbpg.services.layout import HAPROXY, Layout
 
 _RISING = re.compile(r"DOWN [1-9]\d*/\d+")

@@ -6,13 +6,13 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from kbpg.common.local import load_host_script
+from kbpg.common.text import escape_unprintable
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, NotKnown, ShellFact
-from kbpg.hosts.host import Output
-from kbpg.local import load_host_script
+from kbpg.engine.transport.host import Output
 from kbpg.services.consensus import consensus_store
 from kbpg.services.layout import HAPROXY, PATRONI, PGBOUNCER, host_paths
-from kbpg.text import escape_unprintable
 
 PROBE_TIMEOUT = 30
 NODE_MAX_AGE = 900

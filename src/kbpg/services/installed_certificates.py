@@ -7,6 +7,9 @@ from dataclasses import replace
 
 from cryptography import x509
 
+from kbpg.common.errors import CredentialsError, Refused
+from kbpg.common.local import format_kbpg_command
+from kbpg.common.secret import Secret
 from kbpg.credentials.certificate_store import CA_FILE, certificate_file_name, key_file_name
 from kbpg.credentials.certificates import (
     UnusablePemError,
@@ -17,11 +20,8 @@ from kbpg.credentials.certificates import (
 )
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost, NotKnown
-from kbpg.errors import CredentialsError, Refused
-from kbpg.hosts.host import Writer
-from kbpg.hosts.trust import CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
-from kbpg.local import format_kbpg_command
-from kbpg.secret import Secret
+from kbpg.engine.transport.host import Writer
+from kbpg.engine.transport.trust import CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
 from kbpg.services.files import FileFact
 from kbpg.services.layout import host_paths
 from kbpg.services.state_file import StateFile

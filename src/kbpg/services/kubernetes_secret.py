@@ -7,8 +7,8 @@ import re
 from dataclasses import replace
 from pathlib import Path
 
+from kbpg.common.errors import CredentialsError, UsageError
 from kbpg.credentials.certificate_store import CA_FILE, normalize_pem
-from kbpg.errors import CredentialsError, UsageError
 from kbpg.services.connection_strings import FORMATS, Endpoint, format_jdbc_url
 
 MOUNT_DIRECTORY = "/etc/kbpg"

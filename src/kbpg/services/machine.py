@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from kbpg.common.local import load_host_script
 from kbpg.engine.facts import CallFact, Facts, NotKnown, ShellFact
 from kbpg.engine.model import Runtime
-from kbpg.hosts.host import Output, Reader
-from kbpg.local import load_host_script
+from kbpg.engine.transport.host import Output, Reader
 from kbpg.services.data_directory import parse_json_object
 
 # --- Distribution, architecture, Docker, time service and limits ---

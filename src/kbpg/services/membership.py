@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost, merge_facts
-from kbpg.hosts.host import Reader
+from kbpg.engine.transport.host import Reader
 from kbpg.inventory.hosts import Role
 from kbpg.services.consensus import consensus_store, member_status_fact
 from kbpg.services.node_roles import is_configured_as_voter, patroni_config_fact

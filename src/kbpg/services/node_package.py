@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import cache
 from pathlib import PurePosixPath
 
-from kbpg import durable, wal
+from kbpg.common import durable, wal
 from kbpg.on_host import checkpointer, node, own_sessions
 from kbpg.services.agent_zip import build_agent_zip
 

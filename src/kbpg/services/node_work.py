@@ -7,11 +7,11 @@ import shlex
 from dataclasses import dataclass, replace
 from enum import Enum
 
+from kbpg.common.local import load_host_script
+from kbpg.common.wal import segment_number
 from kbpg.engine.facts import ShellFact
-from kbpg.hosts.host import Output
-from kbpg.local import load_host_script
+from kbpg.engine.transport.host import Output
 from kbpg.services.layout import PATRONI
-from kbpg.wal import segment_number
 
 SCRIPT = load_host_script("node-work.sh")
 

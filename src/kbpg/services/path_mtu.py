@@ -5,11 +5,11 @@ from __future__ import annotations
 import shlex
 from dataclasses import dataclass
 
+from kbpg.common.local import load_host_script
 from kbpg.engine.facts import Facts, FactsByHost, ShellFact
-from kbpg.hosts.host import Output, format_ssh_command
+from kbpg.engine.transport.host import Output, format_ssh_command
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.model import Inventory
-from kbpg.local import load_host_script
 
 MTU_ADVICE = (
     "the command lasts until a reboot, and some drivers reset the link; "

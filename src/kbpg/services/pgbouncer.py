@@ -12,20 +12,20 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from kbpg.common.errors import HostError
+from kbpg.common.local import parallel_map
 from kbpg.engine.facts import CallFact, ConnectTimeout, NotKnown
-from kbpg.errors import HostError
-from kbpg.hosts import sql
-from kbpg.hosts.host import journaled_change
-from kbpg.hosts.sql import Login
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.host import journaled_change
+from kbpg.engine.transport.sql import Login
 from kbpg.inventory.pooler_processes import PoolerProcess, pooler_processes
-from kbpg.local import parallel_map
 from kbpg.services.layout import POOLER_USER
 
 if TYPE_CHECKING:
     import psycopg
 
     from kbpg.engine.context import Context
-    from kbpg.hosts.host import Reader
+    from kbpg.engine.transport.host import Reader
 
 
 T = TypeVar("T")

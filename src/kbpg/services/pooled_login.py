@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kbpg.credentials.scram import is_verifier
 from kbpg.engine.context import Context
-from kbpg.hosts.sql import Login
+from kbpg.engine.transport.sql import Login
 
 
 def pooled_login(context: Context) -> Login:

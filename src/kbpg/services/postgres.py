@@ -99,8 +99,8 @@ FIXED_PARAMETERS: dict[str, Parameter] = {
     "wal_compression": "pglz",
     "superuser_reserved_connections": RESERVED_CONNECTIONS,
     # Log to stderr, which is the container's log: connections, and changes to roles, privileges and tables. kbpg sets
-    # passwords in sessions with statement logging off (hosts/sql.py). Slow statements are not logged, because they
-    # may contain data; pg_stat_statements shows them without their values.
+    # passwords in sessions with statement logging off (engine/transport/sql.py). Slow statements are not logged,
+    # because they may contain data; pg_stat_statements shows them without their values.
     PRELOAD_SETTING: "pg_stat_statements",
     "logging_collector": "off",
     "log_line_prefix": LOG_LINE_PREFIX,

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
+from kbpg.common.errors import Refused
 from kbpg.engine.facts import CallFact
-from kbpg.errors import Refused
 from kbpg.inventory.consensus import STORE_PROFILES
 
 

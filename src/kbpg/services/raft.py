@@ -25,17 +25,17 @@ from cryptography.fernet import Fernet, InvalidToken
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.kdf.pbkdf2 import PBKDF2HMAC
 
+from kbpg.common.errors import HostError, Refused
+from kbpg.common.secret import Secret
+from kbpg.common.wait import Poll
 from kbpg.engine.facts import ConnectTimeout, NotKnown
-from kbpg.errors import HostError, Refused
-from kbpg.hosts.host import Output, Reader, Writer, journaled_change
-from kbpg.secret import Secret
+from kbpg.engine.transport.host import Output, Reader, Writer, journaled_change
 from kbpg.services.data_directory import parse_json_object
 from kbpg.services.docker import ContainerProbe
 from kbpg.services.files import FileState, make_directory
 from kbpg.services.layout import OWNER, PATRONI
 from kbpg.services.quorum import ConsensusMember, MemberFact
 from kbpg.services.state_file import RAFT_REBUILD_STATE, is_plain_name
-from kbpg.wait import Poll
 
 if TYPE_CHECKING:
     from kbpg.engine.model import Runtime

@@ -11,10 +11,10 @@ from typing import Any
 
 import yaml
 
+from kbpg.common.local import load_host_script
+from kbpg.common.secret import Secret
 from kbpg.engine.facts import NotKnown, ShellFact
-from kbpg.hosts.host import Output
-from kbpg.local import load_host_script
-from kbpg.secret import Secret
+from kbpg.engine.transport.host import Output
 from kbpg.services.files import NOT_FOUND_STATUS
 from kbpg.services.layout import PATRONI, PGBOUNCER, POOLER_USER
 

@@ -10,10 +10,10 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
+from kbpg.common.errors import HostError
+from kbpg.common.local import load_host_script
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError
-from kbpg.hosts.host import Writer
-from kbpg.local import load_host_script
+from kbpg.engine.transport.host import Writer
 from kbpg.services.checkpointer import stop_patroni_container
 from kbpg.services.layout import PATRONI, host_paths
 

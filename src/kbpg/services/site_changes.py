@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 
+from kbpg.common.errors import HostError
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError
 from kbpg.services.data_directory import parse_json_object
 from kbpg.services.state_file import StateFile
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kbpg.engine.facts import Condition, SqlFact
-from kbpg.hosts.sql import Login
+from kbpg.engine.transport.sql import Login
 
 
 @dataclass(frozen=True)

@@ -8,11 +8,11 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 
+from kbpg.common.errors import HostError
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport.host import Writer
 from kbpg.services.files import FileFact
 from kbpg.services.layout import host_paths
 

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from kbpg.engine.facts import ShellFact, SqlFact
-from kbpg.hosts.host import Output
-from kbpg.hosts.sql import Login
+from kbpg.engine.transport.host import Output
+from kbpg.engine.transport.sql import Login
 from kbpg.services.postgres import GB, MB, format_memory_setting
 
 MIN_LIMIT = 256 * MB

@@ -16,7 +16,9 @@ from typing import TYPE_CHECKING, Any
 
 import yaml as pyyaml
 
-from kbpg.hosts.trust import OLD_SUFFIX
+from kbpg.common.local import bundled_file_path
+from kbpg.common.secret import Secret
+from kbpg.engine.transport.trust import OLD_SUFFIX
 from kbpg.inventory import access_rules
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.extensions import extension_packages, trusted_extensions
@@ -34,8 +36,6 @@ from kbpg.inventory.types import (
     STREAM_ROLE,
     read_only_database_name,
 )
-from kbpg.local import bundled_file_path
-from kbpg.secret import Secret
 from kbpg.services import postgres, proxy_limits
 
 if TYPE_CHECKING:

@@ -10,12 +10,12 @@ import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from kbpg.common.errors import HostError, Refused
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact
 from kbpg.engine.gather import gather
-from kbpg.errors import HostError, Refused
-from kbpg.hosts.host import Output, Reader
-from kbpg.hosts.trust import TlsState, opposite_tls_mode
+from kbpg.engine.transport.host import Output, Reader
+from kbpg.engine.transport.trust import TlsState, opposite_tls_mode
 from kbpg.services.layout import host_paths
 
 LEGACY_MODE = "off"

@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, Fact, Facts, NotConnected, NotKnown, ShellFact
 from kbpg.engine.gather import POOLED_TIMEOUT
-from kbpg.hosts import sql
-from kbpg.hosts.host import Output, Reader
-from kbpg.hosts.sql import Login
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.host import Output, Reader
+from kbpg.engine.transport.sql import Login
 from kbpg.services.layout import KEEPALIVED
 from kbpg.services.pooled_login import pooled_login
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import PurePosixPath
 
 from kbpg.engine.facts import ShellFact
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 
 _SEPARATOR = "--- kbpg"
 

@@ -8,14 +8,19 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, Change, Impact, Placed, Resource, Runtime, Stage, Want, on_each
 from kbpg.inventory.access_rules import pooler_only_roles, restricted_roles
-from kbpg.resources.access import AccessLimits, ImageSupportsLdap, PgHbaWritten, PoolerCanPresentCertificate
-from kbpg.resources.locked_roles import LockedRoles
 from kbpg.services import pgbouncer
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running
 from kbpg.services.files import FileFact
 from kbpg.services.layout import OWNER, PGBOUNCER, host_paths
 from kbpg.services.templates import render
 from kbpg.steps.images import patroni_image
+from kbpg.steps.resources.access import (
+    AccessLimits,
+    ImageSupportsLdap,
+    PgHbaWritten,
+    PoolerCanPresentCertificate,
+)
+from kbpg.steps.resources.locked_roles import LockedRoles
 from kbpg.steps.s04_pgbouncer import CERTIFICATE_SETTING, own_certificate_file, reload_while_paused
 
 

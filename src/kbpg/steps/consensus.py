@@ -5,26 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from kbpg.common.errors import UsageError
 from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Resource, Stage
-from kbpg.errors import UsageError
-from kbpg.hosts.trust import TLS_DIRECTORY
+from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.hosts import Host
-from kbpg.resources.container import (
-    ContainerConfiguration,
-    ContainerSpec,
-    RemovedContainers,
-)
-from kbpg.resources.etcd import EtcdContainer, EtcdUser, NoFormerEtcdUsers, OneMemberAtATime
-from kbpg.resources.external_etcd import ExternalEtcdAccess, ExternalEtcdKeys
-from kbpg.resources.files import Directory, File
-from kbpg.resources.first_primary import FirstPrimary
-from kbpg.resources.identity import RemovedFile
-from kbpg.resources.image import Images
-from kbpg.resources.node_roles import NoVote, ZoneWarnings
 from kbpg.services import external_etcd
 from kbpg.services.consensus import STORES
 from kbpg.services.consensus_record import IMPLIED_RECORD, find_record, record_facts
@@ -36,6 +24,18 @@ from kbpg.services.state_file import CONSENSUS_STATE
 from kbpg.services.templates import render, templates_directory
 from kbpg.steps.images import etcd_image
 from kbpg.steps.node import CertificateFile, tls_file_resources
+from kbpg.steps.resources.container import (
+    ContainerConfiguration,
+    ContainerSpec,
+    RemovedContainers,
+)
+from kbpg.steps.resources.etcd import EtcdContainer, EtcdUser, NoFormerEtcdUsers, OneMemberAtATime
+from kbpg.steps.resources.external_etcd import ExternalEtcdAccess, ExternalEtcdKeys
+from kbpg.steps.resources.files import Directory, File
+from kbpg.steps.resources.first_primary import FirstPrimary
+from kbpg.steps.resources.identity import RemovedFile
+from kbpg.steps.resources.image import Images
+from kbpg.steps.resources.node_roles import NoVote, ZoneWarnings
 
 # Titles of the stages that other operations select
 MEMBERS = "etcd members"

@@ -8,18 +8,18 @@ from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
+from kbpg.common.errors import CredentialsError
+from kbpg.common.local import EncodingError
 from kbpg.credentials.apt_keys import read_apt_key
 from kbpg.credentials.certificate_store import normalize_pem
 from kbpg.engine.context import Context
-from kbpg.errors import CredentialsError
 from kbpg.inventory.build_args import secret_args
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.patches import needed_patches
-from kbpg.local import EncodingError
-from kbpg.resources.image import ImageSpec
 from kbpg.services.layout import patroni_image_name
 from kbpg.services.node_package import NODE_ZIP, node_zip
 from kbpg.services.templates import render, templates_directory
+from kbpg.steps.resources.image import ImageSpec
 
 HAPROXY_IMAGE = "kbpg-haproxy:latest"
 PGBOUNCER_IMAGE = "kbpg-pgbouncer:latest"

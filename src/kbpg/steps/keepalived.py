@@ -9,7 +9,13 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import CLUSTER, CONTROLLER, Change, Impact, Placed, Runtime, Stage, State, on_each
 from kbpg.inventory.hosts import Host
-from kbpg.resources.container import (
+from kbpg.services.docker import KEEPALIVED_CONTAINER, is_container_running, signal_container_command
+from kbpg.services.files import combined_digest
+from kbpg.services.layout import KEEPALIVED, host_paths
+from kbpg.services.templates import render, templates_directory
+from kbpg.services.virtual_ip import AddressesFact, ReachableFact, holders
+from kbpg.steps.images import keepalived_image
+from kbpg.steps.resources.container import (
     Container,
     ContainerConfiguration,
     ContainerSpec,
@@ -17,16 +23,10 @@ from kbpg.resources.container import (
     RemovedContainers,
     read_log_tail,
 )
-from kbpg.resources.files import Directory, File
-from kbpg.resources.image import Images
-from kbpg.resources.probe import Probe
-from kbpg.resources.rolling import OneProxyAtATime
-from kbpg.services.docker import KEEPALIVED_CONTAINER, is_container_running, signal_container_command
-from kbpg.services.files import combined_digest
-from kbpg.services.layout import KEEPALIVED, host_paths
-from kbpg.services.templates import render, templates_directory
-from kbpg.services.virtual_ip import AddressesFact, ReachableFact, holders
-from kbpg.steps.images import keepalived_image
+from kbpg.steps.resources.files import Directory, File
+from kbpg.steps.resources.image import Images
+from kbpg.steps.resources.probe import Probe
+from kbpg.steps.resources.rolling import OneProxyAtATime
 
 SCRIPT = "supervise.sh"
 SCRIPT_REVISION = "2"

@@ -14,32 +14,18 @@ from functools import partial
 
 from kbpg.cluster.patroni_change import PatroniUnauthorized, request_patroni_change
 from kbpg.cluster.restart import restart_primary_in_place
+from kbpg.common.errors import CredentialsError, HostError
+from kbpg.common.wait import Poll
 from kbpg.credentials.apt_keys import apt_key_copies
 from kbpg.credentials.certificate_store import CA_FILE, LeafCertificate
 from kbpg.credentials.certificates import common_name, load_user_leaf, parse_certificates
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Change, Impact, Placed, Runtime, State, Undo
-from kbpg.errors import CredentialsError, HostError
-from kbpg.hosts import rest
-from kbpg.hosts.trust import BUNDLE, CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
+from kbpg.engine.transport import rest
+from kbpg.engine.transport.trust import BUNDLE, CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
 from kbpg.inventory.access_rules import admitted_proxies, roles_mapped_to_pooler
 from kbpg.inventory.hosts import Host
-from kbpg.resources.container import (
-    Container,
-    ContainerConfiguration,
-    ContainerSpec,
-    DockerHealthCheck,
-    LoadedBeforeReplacement,
-    LoadedConfiguration,
-    MemoryLimit,
-    postgres_pids_limit,
-    read_log_tail,
-    tmpfs_mount,
-)
-from kbpg.resources.files import ContentValidator, File
-from kbpg.resources.patroni import restart_impact
-from kbpg.resources.probe import Probe
 from kbpg.services import etcd, patroni
 from kbpg.services.consensus import consensus_store
 from kbpg.services.docker import DB_CONTAINERS, signal_container_command
@@ -52,7 +38,21 @@ from kbpg.services.postgres import max_connections
 from kbpg.services.templates import render
 from kbpg.steps.hooks import InstallHooks
 from kbpg.steps.images import patroni_image
-from kbpg.wait import Poll
+from kbpg.steps.resources.container import (
+    Container,
+    ContainerConfiguration,
+    ContainerSpec,
+    DockerHealthCheck,
+    LoadedBeforeReplacement,
+    LoadedConfiguration,
+    MemoryLimit,
+    postgres_pids_limit,
+    read_log_tail,
+    tmpfs_mount,
+)
+from kbpg.steps.resources.files import ContentValidator, File
+from kbpg.steps.resources.patroni import restart_impact
+from kbpg.steps.resources.probe import Probe
 
 # --- Certificates ---
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 from kbpg.engine.context import Context
 from kbpg.engine.model import CLUSTER, Placed, Stage, Step
-from kbpg.resources.admissions import NoAdmissionByPartialRun, NoAdmissionOutsideLimit, RulePart
 from kbpg.steps import PREPARE
+from kbpg.steps.resources.admissions import NoAdmissionByPartialRun, NoAdmissionOutsideLimit, RulePart
 
 PART_BY_STEP: Mapping[str, RulePart] = {"patroni": "server", "pgbouncer": "pooler", "pgvector": "roles"}
 

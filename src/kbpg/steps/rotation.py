@@ -10,13 +10,13 @@ from kbpg.credentials.rotation import ROTATABLE_PASSWORDS
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, Placed, Resource, Stage, State, Step
-from kbpg.resources.container import LoadedConfiguration
-from kbpg.resources.files import File
-from kbpg.resources.probe import Probe
 from kbpg.services.layout import POOLER_USER
 from kbpg.services.sql_facts import RolesFact
 from kbpg.steps import CORE_STEPS, all_steps, consensus, s02_patroni, s04_pgbouncer, s05_pgvector
 from kbpg.steps.node import CertificateFile, patroni_file_resources
+from kbpg.steps.resources.container import LoadedConfiguration
+from kbpg.steps.resources.files import File
+from kbpg.steps.resources.probe import Probe
 from kbpg.steps.settings import select_stages
 
 REPLAY_DEADLINE = 10.0

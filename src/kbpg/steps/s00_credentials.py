@@ -21,13 +21,13 @@ from kbpg.engine.facts import Fact, Facts, LocalFact
 from kbpg.engine.model import ABSENT, CONTROLLER, Change, Placed, Requirement, Resource, Runtime, Stage, Want
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import CA
-from kbpg.resources.files import DirectoryFact
 from kbpg.services.data_directory import ownership_record_path
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SPEC, PROXY_CONTAINERS
 from kbpg.services.files import FileFact
 from kbpg.services.layout import PATRONI, host_paths
 from kbpg.steps import s05_pgvector
 from kbpg.steps.hooks import InstallHooks
+from kbpg.steps.resources.files import DirectoryFact
 
 # --- Certificates ---
 

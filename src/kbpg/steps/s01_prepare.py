@@ -7,18 +7,9 @@ from pathlib import PurePosixPath
 
 from kbpg.engine.context import Context
 from kbpg.engine.model import CLUSTER, Placed, Resource, Stage
-from kbpg.hosts.trust import TLS_DIRECTORY
+from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import LOOPBACK
-from kbpg.resources import firewall, system
-from kbpg.resources.admissions import NoAccidentalAdmission
-from kbpg.resources.files import DataDirectoryOwner, Directory, File
-from kbpg.resources.firewall import FIREWALL_UNIT, FirewallRules, SystemdUnit
-from kbpg.resources.live_restore import LiveRestore
-from kbpg.resources.ownership import ServiceFilesOwner
-from kbpg.resources.preflight import HostRequirements, Preflight, RequiredPort
-from kbpg.resources.system import Docker, DockerAtBoot, Nftables, TimeService
-from kbpg.resources.virtual_ip import virtual_ip_requirement
 from kbpg.services.consensus import consensus_store
 from kbpg.services.docker import main_containers
 from kbpg.services.layout import (
@@ -35,6 +26,15 @@ from kbpg.services.layout import (
 from kbpg.services.templates import render, templates_directory
 from kbpg.steps import s03_haproxy, s04_pgbouncer
 from kbpg.steps.hooks import InstallHooks
+from kbpg.steps.resources import firewall, system
+from kbpg.steps.resources.admissions import NoAccidentalAdmission
+from kbpg.steps.resources.files import DataDirectoryOwner, Directory, File
+from kbpg.steps.resources.firewall import FIREWALL_UNIT, FirewallRules, SystemdUnit
+from kbpg.steps.resources.live_restore import LiveRestore
+from kbpg.steps.resources.ownership import ServiceFilesOwner
+from kbpg.steps.resources.preflight import HostRequirements, Preflight, RequiredPort
+from kbpg.steps.resources.system import Docker, DockerAtBoot, Nftables, TimeService
+from kbpg.steps.resources.virtual_ip import virtual_ip_requirement
 
 
 def stages(context: Context, *, adopting: bool = False) -> Sequence[Stage]:

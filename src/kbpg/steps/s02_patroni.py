@@ -9,46 +9,6 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Rollout, Stage, on_each
 from kbpg.inventory.hosts import Host
-from kbpg.resources.adoption import (
-    AdoptedClusterRecord,
-    AdoptionDone,
-    SavedOriginalConfiguration,
-    SwitchoverPrerequisites,
-)
-from kbpg.resources.certificate_names import HaproxyServerNames
-from kbpg.resources.databases import Role
-from kbpg.resources.early_repair import EarlyRepair
-from kbpg.resources.files import File
-from kbpg.resources.former_scripts import RemovedFormerScripts
-from kbpg.resources.identity import (
-    HostClaim,
-    NotBlockedByPreRestoreData,
-    RecordedSystemIdentifier,
-    RemovedFile,
-    initialization_facts,
-    is_cluster_initialized,
-    is_disaster_recovery,
-    restore_source_identifier,
-)
-from kbpg.resources.image import Images
-from kbpg.resources.image_rollout import ImageCheckedRollout, NoObsoleteLibraries
-from kbpg.resources.locales import ImageLocales
-from kbpg.resources.locales import required_locales as wanted_locales
-from kbpg.resources.new_servers import HaproxyNewServers
-from kbpg.resources.parameter_recovery import StartupParameters
-from kbpg.resources.patroni import (
-    DynamicConfig,
-    NotPaused,
-    NoUnfinishedRaftRebuild,
-    PendingRestart,
-    SameRaftPassword,
-    desired_configuration,
-    sizing_facts,
-)
-from kbpg.resources.roles import RewindPrivileges, SuperuserAccess
-from kbpg.resources.rolling import RestartOrder
-from kbpg.resources.shrinking_pools import ShrunkPools
-from kbpg.resources.versions import RecordedVersions, VersionsRecordedBeforeUpdate
 from kbpg.services.layout import OWNER, PATRONI, REPLICATION_USER, REWIND_USER, host_paths
 from kbpg.services.machine import smallest_disk_size
 from kbpg.services.patroni import NodeFact
@@ -64,6 +24,46 @@ from kbpg.steps.node import (
     patroni_container_resources,
     patroni_file_resources,
 )
+from kbpg.steps.resources.adoption import (
+    AdoptedClusterRecord,
+    AdoptionDone,
+    SavedOriginalConfiguration,
+    SwitchoverPrerequisites,
+)
+from kbpg.steps.resources.certificate_names import HaproxyServerNames
+from kbpg.steps.resources.databases import Role
+from kbpg.steps.resources.early_repair import EarlyRepair
+from kbpg.steps.resources.files import File
+from kbpg.steps.resources.former_scripts import RemovedFormerScripts
+from kbpg.steps.resources.identity import (
+    HostClaim,
+    NotBlockedByPreRestoreData,
+    RecordedSystemIdentifier,
+    RemovedFile,
+    initialization_facts,
+    is_cluster_initialized,
+    is_disaster_recovery,
+    restore_source_identifier,
+)
+from kbpg.steps.resources.image import Images
+from kbpg.steps.resources.image_rollout import ImageCheckedRollout, NoObsoleteLibraries
+from kbpg.steps.resources.locales import ImageLocales
+from kbpg.steps.resources.locales import required_locales as wanted_locales
+from kbpg.steps.resources.new_servers import HaproxyNewServers
+from kbpg.steps.resources.parameter_recovery import StartupParameters
+from kbpg.steps.resources.patroni import (
+    DynamicConfig,
+    NotPaused,
+    NoUnfinishedRaftRebuild,
+    PendingRestart,
+    SameRaftPassword,
+    desired_configuration,
+    sizing_facts,
+)
+from kbpg.steps.resources.roles import RewindPrivileges, SuperuserAccess
+from kbpg.steps.resources.rolling import RestartOrder
+from kbpg.steps.resources.shrinking_pools import ShrunkPools
+from kbpg.steps.resources.versions import RecordedVersions, VersionsRecordedBeforeUpdate
 from kbpg.steps.s03_haproxy import reload_haproxy_config as reload_haproxy
 
 # Titles of the stages that are requirements

@@ -10,29 +10,15 @@ from functools import partial
 from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.pooler_pause import PoolerPause
 from kbpg.cluster.pooler_route import await_local_routes
+from kbpg.common.errors import HostError, LockLost
+from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CONTROLLER, Change, Impact, Placed, Runtime, Stage, StartFailed, State
-from kbpg.errors import HostError, LockLost
-from kbpg.hosts.trust import OLD_SUFFIX
+from kbpg.engine.transport.trust import OLD_SUFFIX
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.rules import haproxy_memory_limit
 from kbpg.inventory.types import LOOPBACK
-from kbpg.resources.certificate_names import HAPROXY_CONFIG_MODE
-from kbpg.resources.connection_budget import DirectLimit
-from kbpg.resources.container import (
-    ONE_OFF_OPTIONS,
-    Container,
-    ContainerSpec,
-    DockerHealthCheck,
-    LoadedConfiguration,
-    MemoryLimit,
-    read_log_tail,
-    tmpfs_mount,
-)
-from kbpg.resources.image import Images
-from kbpg.resources.probe import Probe
-from kbpg.resources.rolling import OneProxyAtATime
 from kbpg.services import pgbouncer
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running
 from kbpg.services.haproxy import ROUTING_MAP, CheckedFact, routing_map_entry
@@ -42,7 +28,21 @@ from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
 from kbpg.steps.images import haproxy_image, proxy_images
 from kbpg.steps.node import ConfigDirectory
-from kbpg.wait import Poll
+from kbpg.steps.resources.certificate_names import HAPROXY_CONFIG_MODE
+from kbpg.steps.resources.connection_budget import DirectLimit
+from kbpg.steps.resources.container import (
+    ONE_OFF_OPTIONS,
+    Container,
+    ContainerSpec,
+    DockerHealthCheck,
+    LoadedConfiguration,
+    MemoryLimit,
+    read_log_tail,
+    tmpfs_mount,
+)
+from kbpg.steps.resources.image import Images
+from kbpg.steps.resources.probe import Probe
+from kbpg.steps.resources.rolling import OneProxyAtATime
 
 HEALTH_CHECKS_DONE = CheckedFact()
 ROUTE_DEADLINE = 30.0

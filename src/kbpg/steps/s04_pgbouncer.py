@@ -9,12 +9,13 @@ from functools import partial
 
 from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.pooler_pause import PoolerPause
+from kbpg.common.errors import HostError
+from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Runtime, Stage, StartFailed, State, on_each
-from kbpg.errors import HostError
-from kbpg.hosts.sql import PING
-from kbpg.hosts.trust import BUNDLE
+from kbpg.engine.transport.sql import PING
+from kbpg.engine.transport.trust import BUNDLE
 from kbpg.inventory import access_rules
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.model import Inventory
@@ -22,25 +23,6 @@ from kbpg.inventory.pooler_processes import (
     pooler_processes,
 )
 from kbpg.inventory.rules import max_pgbouncer_connections, pgbouncer_memory_limit
-from kbpg.resources.client_certificates import REVOKED_FILE, TRUSTED_FILE, ClientCertificateList
-from kbpg.resources.container import (
-    Container,
-    ContainerSpec,
-    DockerHealthCheck,
-    LoadedConfiguration,
-    MemoryLimit,
-    read_log_tail,
-    tmpfs_mount,
-)
-from kbpg.resources.databases import Role
-from kbpg.resources.files import ContentValidator, File
-from kbpg.resources.image import Images
-from kbpg.resources.patroni import NoLeftoverPgBouncerPause
-from kbpg.resources.probe import Probe
-from kbpg.resources.roles import AuthQuery
-from kbpg.resources.rolling import OneProxyAtATime
-from kbpg.resources.shrinking_pools import PgBouncerIni
-from kbpg.resources.userlist import AuthUserEntry, UserlistVerifiers, render_auth_user_line
 from kbpg.services import pgbouncer
 from kbpg.services.client_limit import SPARE_FILES, client_limit, client_limit_facts
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running, signal_container_command
@@ -51,7 +33,25 @@ from kbpg.services.templates import render
 from kbpg.steps import keepalived
 from kbpg.steps.images import pgbouncer_image, proxy_images
 from kbpg.steps.node import ConfigDirectory
-from kbpg.wait import Poll
+from kbpg.steps.resources.client_certificates import REVOKED_FILE, TRUSTED_FILE, ClientCertificateList
+from kbpg.steps.resources.container import (
+    Container,
+    ContainerSpec,
+    DockerHealthCheck,
+    LoadedConfiguration,
+    MemoryLimit,
+    read_log_tail,
+    tmpfs_mount,
+)
+from kbpg.steps.resources.databases import Role
+from kbpg.steps.resources.files import ContentValidator, File
+from kbpg.steps.resources.image import Images
+from kbpg.steps.resources.patroni import NoLeftoverPgBouncerPause
+from kbpg.steps.resources.probe import Probe
+from kbpg.steps.resources.roles import AuthQuery
+from kbpg.steps.resources.rolling import OneProxyAtATime
+from kbpg.steps.resources.shrinking_pools import PgBouncerIni
+from kbpg.steps.resources.userlist import AuthUserEntry, UserlistVerifiers, render_auth_user_line
 
 QUERY_DEADLINE = 30.0
 """Seconds for a newly started PgBouncer to serve a query."""

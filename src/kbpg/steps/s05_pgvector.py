@@ -10,7 +10,9 @@ from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import CLUSTER, Placed, Resource, Stage, State, on_each
 from kbpg.inventory.access_rules import has_group_lines
 from kbpg.inventory.model import Inventory, OwnDatabase
-from kbpg.resources.databases import (
+from kbpg.services.sql_facts import RowsFact
+from kbpg.steps.hooks import InstallHooks
+from kbpg.steps.resources.databases import (
     VECTOR_DISTANCE_QUERY,
     Database,
     Extension,
@@ -20,11 +22,11 @@ from kbpg.resources.databases import (
     UnmanagedObjects,
     extensions_fact,
 )
-from kbpg.resources.grants import DatabaseGrant, OwnerAccess, SchemaGrant, table_creator_roles
-from kbpg.resources.locked_roles import RuleMarkers
-from kbpg.resources.pooled_connections import NoRejectedServerConnections
-from kbpg.resources.probe import Probe
-from kbpg.resources.roles import (
+from kbpg.steps.resources.grants import DatabaseGrant, OwnerAccess, SchemaGrant, table_creator_roles
+from kbpg.steps.resources.locked_roles import RuleMarkers
+from kbpg.steps.resources.pooled_connections import NoRejectedServerConnections
+from kbpg.steps.resources.probe import Probe
+from kbpg.steps.resources.roles import (
     ManagedRole,
     Membership,
     NoMetricsRole,
@@ -34,8 +36,6 @@ from kbpg.resources.roles import (
     SessionDefaults,
     role_settings,
 )
-from kbpg.services.sql_facts import RowsFact
-from kbpg.steps.hooks import InstallHooks
 from kbpg.steps.s04_pgbouncer import userlist_stage
 
 # --- The inventory's databases and roles ---

@@ -12,17 +12,17 @@ from kbpg.cluster.assessment.verdict import assess
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import CLUSTER, Placed, Stage, State
-from kbpg.hosts.sql import PING
+from kbpg.engine.transport.sql import PING
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.rules import FIXED_HNSW
 from kbpg.inventory.types import read_only_database_name
-from kbpg.resources.probe import Probe
 from kbpg.services import patroni
 from kbpg.services.consensus import consensus_store, member_status_fact
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
 from kbpg.services.patroni import ClusterFact, NodeFact
 from kbpg.services.pooled_login import pooled_login
 from kbpg.services.sql_facts import RolesFact, RowsFact
+from kbpg.steps.resources.probe import Probe
 from kbpg.steps.s03_haproxy import primary_route_probe
 from kbpg.steps.s05_pgvector import pgvector_version_probe, vector_query_probe
 

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from kbpg.engine.context import Context
 from kbpg.engine.model import Stage, Step, on_each
 from kbpg.inventory.patches import timer_patches
-from kbpg.resources.patroni import TimersSupported
 from kbpg.steps import s02_patroni
+from kbpg.steps.resources.patroni import TimersSupported
 
 # --- Selecting stages by title ---
 

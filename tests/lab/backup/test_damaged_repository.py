@@ -9,7 +9,7 @@ from tests.lab.stalls import run_as_printed
 from kbpg.capabilities.backup.health.promises import verifications
 from kbpg.capabilities.backup.services.backup_state import BackupStateFact
 from kbpg.cluster.assessment.promises import Outcome, Promise
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 
 pytestmark = [pytest.mark.layout("backup"), pytest.mark.timeout(600)]
 

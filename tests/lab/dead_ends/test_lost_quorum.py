@@ -12,7 +12,7 @@ from tests.lab.layouts import power
 from tests.lab.migration import version, writable_hosts
 from tests.lab.snapshots import with_raft
 
-from kbpg.lab.images import ensure_base_images
+from kbpg.drills.lab.images import ensure_base_images
 from kbpg.services.layout import RAFT_VOTER
 
 REBUILD = "kbpg consensus rebuild"

@@ -8,8 +8,8 @@ from tests.lab import snapshots
 from tests.lab.harness import DB
 
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.cli.session import read_context
 from kbpg.engine.options import Options
-from kbpg.session import read_context
 from kbpg.steps.images import HAPROXY_IMAGE, patroni_image
 
 BUILDER, _, CLASSIC = DB

@@ -7,7 +7,7 @@ from tests.lab.harness import DB, HOSTS, PROXIES
 from tests.lab.load import writing
 from tests.lab.package_repository import package_repository
 
-from kbpg.lab.docker import docker
+from kbpg.drills.lab.docker import docker
 
 RUN = ("maintenance", "run", "--now")
 

@@ -7,8 +7,8 @@ from tests.lab.backups import BackupCluster
 from tests.lab.harness import DB
 
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.cli.session import read_context
 from kbpg.engine.options import Options
-from kbpg.session import read_context
 from kbpg.steps.images import patroni_image
 
 LOCALE = "en_US.UTF-8"

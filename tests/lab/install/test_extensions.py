@@ -4,10 +4,10 @@ import pytest
 from tests.lab.advice import assert_bloat_is_removed
 from tests.lab.commands import run
 
+from kbpg.drills.lab.images import ensure_base_images
+from kbpg.drills.lab.standin_postgresql import DEBIAN_MAJOR
 from kbpg.inventory.extensions import extension_catalog
 from kbpg.inventory.load import load
-from kbpg.lab.images import ensure_base_images
-from kbpg.lab.standin_postgresql import DEBIAN_MAJOR
 
 pytestmark = [pytest.mark.layout("single"), pytest.mark.timeout(900)]
 

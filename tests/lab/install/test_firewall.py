@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from tests.lab.commands import run
 from tests.lab.harness import DB, HOSTS, PROXIES
 
-from kbpg.resources.firewall import _LOAD_SCRIPT, GUARD_FILE_PREFIX
+from kbpg.steps.resources.firewall import _LOAD_SCRIPT, GUARD_FILE_PREFIX
 
 SSH = {(host, 22) for host in HOSTS}
 DIRECT = {(host, 5432) for host in DB}

@@ -8,8 +8,8 @@ from tests.lab.harness import DB, PROXIES
 
 from kbpg.capabilities.history.collector import CollectorClient
 from kbpg.capabilities.history.reader import History
-from kbpg.hosts.host import Output
-from kbpg.lab.docker import PREFIX
+from kbpg.drills.lab.docker import PREFIX
+from kbpg.engine.transport.host import Output
 from kbpg.on_host.history.messages import StatementFilter
 from kbpg.on_host.history.model import TimeRange
 from kbpg.services.layout import QUERY_HISTORY

@@ -5,7 +5,7 @@ from tests.lab.commands import run
 from tests.lab.harness import HOSTS
 from tests.lab.load import no_client_errors
 
-from kbpg.lab.images import ensure_base_images
+from kbpg.drills.lab.images import ensure_base_images
 
 pytestmark = pytest.mark.layout("single")
 

@@ -8,7 +8,7 @@ from tests.lab.faults import cut, undone
 from tests.lab.harness import DB, PROXIES
 from tests.lab.load import no_client_errors, writing
 
-from kbpg.wait import Poll
+from kbpg.common.wait import Poll
 
 PROXY, OTHER = PROXIES
 

@@ -7,7 +7,7 @@ from tests.lab.rsyslog import configure_shipping, received, start_rsyslog
 from tests.lab.snapshots import BACKUP
 from tests.lab.soak_seeds import available_events, soak_command
 
-from kbpg.lab.images import ensure_base_images
+from kbpg.drills.lab.images import ensure_base_images
 
 pytestmark = pytest.mark.timeout(3600)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.wait import Poll
+from kbpg.common.wait import Poll
 
 pytestmark = pytest.mark.timeout(900)
 

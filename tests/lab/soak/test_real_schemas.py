@@ -18,9 +18,9 @@ from tests.lab.migration import SOURCE_PASSWORD, PlainServer
 from tests.migration.fixes import NOT_EXACT, remove_obstacles
 from tests.migration.servers import programs
 
-from kbpg.lab.docker import docker, inspect
-from kbpg.lab.images import ensure_base_images
-from kbpg.lab.standin_postgresql import PG16_14, build_pgvector_image
+from kbpg.drills.lab.docker import docker, inspect
+from kbpg.drills.lab.images import ensure_base_images
+from kbpg.drills.lab.standin_postgresql import PG16_14, build_pgvector_image
 
 pytestmark = pytest.mark.timeout(1700)
 
@@ -99,7 +99,7 @@ def build_suite_images():
     ensure_base_images(print, 18)
     docker("tag", PlainServer.IMAGE.replace("pg15", "pg18"), SUITE_IMAGE.replace("17", "18"))
     if not inspect("image", SUITE_IMAGE):
-        with patch("kbpg.lab.standin_postgresql.DEBIAN_MAJOR", 0):
+        with patch("kbpg.drills.lab.standin_postgresql.DEBIAN_MAJOR", 0):
             build_pgvector_image(SUITE_IMAGE, replace(PG16_14, minor="17.10"))
 
 

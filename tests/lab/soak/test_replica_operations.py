@@ -9,7 +9,7 @@ from tests.lab.layouts import power
 from tests.lab.load import no_client_errors
 from tests.lab.replicas import DELAYED, READER, query
 
-from kbpg.lab.images import ensure_base_images
+from kbpg.drills.lab.images import ensure_base_images
 
 pytestmark = pytest.mark.timeout(1500)
 

@@ -21,8 +21,8 @@ from tests.lab.shared_changes import CERTIFICATE_ROLE
 from tests.lab.snapshots import BACKUP
 from tests.lab.tls.test_certificates import expire
 
+from kbpg.common.secret import Secret
 from kbpg.credentials import certificates
-from kbpg.secret import Secret
 
 pytestmark = pytest.mark.timeout(900)
 

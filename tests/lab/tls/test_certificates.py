@@ -7,8 +7,8 @@ import pytest
 from tests.lab.commands import assert_row_on, run, write_row
 from tests.lab.harness import DB, HOSTS, PROXIES
 
+from kbpg.common.secret import Secret
 from kbpg.credentials import certificates
-from kbpg.secret import Secret
 
 
 @pytest.mark.keeps_cluster

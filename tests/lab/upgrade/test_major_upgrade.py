@@ -9,7 +9,7 @@ from tests.lab.faults import psql
 from tests.lab.harness import DB, REST
 from tests.lab.migration import SCHEMA, TRACES, version, writable_hosts, writing
 
-from kbpg.lab.images import ensure_base_images
+from kbpg.drills.lab.images import ensure_base_images
 
 pytestmark = [pytest.mark.layout("backup"), pytest.mark.timeout(900)]
 

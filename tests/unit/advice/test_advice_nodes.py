@@ -13,7 +13,7 @@ from tests.fakes.small_cluster import context
 from kbpg.capabilities.advice.health.nodes import connect_to_node
 from kbpg.capabilities.advice.health.observers import locate_observers
 from kbpg.engine.context import SiblingCluster
-from kbpg.hosts import sql
+from kbpg.engine.transport import sql
 
 
 @pytest.mark.external

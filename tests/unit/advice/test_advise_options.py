@@ -5,8 +5,8 @@ from tests.fakes.command_line import invoke
 
 from kbpg.capabilities.advice.cli_recall import _read_vectors
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.common.errors import UsageError
 from kbpg.engine.options import Options
-from kbpg.errors import UsageError
 
 
 @pytest.mark.parametrize(

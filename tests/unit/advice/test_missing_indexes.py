@@ -18,7 +18,7 @@ from kbpg.capabilities.advice.output import format_report
 from kbpg.capabilities.advice.services import hypothetical
 from kbpg.capabilities.advice.services.workload import RecordedWorkload
 from kbpg.cli.console import Style, to_plain_text
-from kbpg.local import DEFAULT_INVENTORY
+from kbpg.common.local import DEFAULT_INVENTORY
 
 pytestmark = pytest.mark.external
 

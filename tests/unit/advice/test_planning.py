@@ -12,7 +12,7 @@ from kbpg.capabilities.advice.health.survey import survey
 from kbpg.capabilities.advice.services import scratch
 from kbpg.capabilities.advice.services.planner import Planner
 from kbpg.capabilities.advice.services.workload import Statement
-from kbpg.errors import HostError, UsageError
+from kbpg.common.errors import HostError, UsageError
 from kbpg.on_host.migration.ddl_block import _BLOCK_DDL
 
 pytestmark = pytest.mark.external

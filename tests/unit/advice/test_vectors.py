@@ -12,7 +12,7 @@ from tests.unit.advice.servers import advise
 from kbpg.capabilities.advice.health.recall import RecallRequest, measure_recall
 from kbpg.capabilities.advice.health.vector_memory import find_oversized_indexes
 from kbpg.capabilities.advice.health.vector_searches import find_unindexed_searches
-from kbpg.errors import KbpgError
+from kbpg.common.errors import KbpgError
 
 pytestmark = pytest.mark.external
 

@@ -7,8 +7,8 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from kbpg.errors import CommandFailed, HostError
-from kbpg.hosts.host import Output
+from kbpg.common.errors import CommandFailed, HostError
+from kbpg.engine.transport.host import Output
 from kbpg.on_host.codec import FormatError, from_json
 from kbpg.on_host.protocol import (
     STATUS,

@@ -5,9 +5,9 @@ import shutil
 import pytest
 from tests.fakes.agent_host import STANZA, configure
 
+from kbpg.common.wal import is_segment
 from kbpg.on_host.backup import cluster, host
 from kbpg.on_host.backup.repository import ArchivedFile, Repo, checksum_of
-from kbpg.wal import is_segment
 
 
 @pytest.fixture

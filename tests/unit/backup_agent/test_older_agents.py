@@ -11,7 +11,7 @@ from tests.fakes.local_agent import LocalHost
 
 import kbpg
 from kbpg.capabilities.backup.services.agent import call_agent, run_job
-from kbpg.errors import HostError
+from kbpg.common.errors import HostError
 from kbpg.on_host.backup import messages
 from kbpg.on_host.backup.planner import RecoveryPlan, Target
 from kbpg.services.agent_client import AgentFailed
@@ -93,7 +93,7 @@ def install(disk, tmp_path, source_of):
     def install_release(release):
         code = SINGLE_FILE_LAUNCHER if release == SINGLE_FILE else LAUNCHER
         if release != CURRENT:
-            code = code.replace("kbpg.on_host.backup", "kbpg.capabilities.backup" + ".agent")
+            code = code.replace("kbpg.on_host.backup", "kbpg.backup.agent")
         launcher = tmp_path / "launcher.py"
         launcher.write_text(f"SOURCE = {str(source_of(release))!r}\n{code}")
         return LocalHost(launcher)

@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 from tests.fakes.agent_host import SIZE, at, backup, history, segment
 
+from kbpg.common.wal import History, format_lsn
 from kbpg.on_host.backup.catalog import Catalog, Cutover, Position
 from kbpg.on_host.backup.planner import Planner, Target, WalRecord
 from kbpg.on_host.protocol import AgentError
-from kbpg.wal import History, format_lsn
 
 # A restore at minute 30 went back to LSN 100; timeline 1 had served until then
 BACKUPS = [backup(0, 50), backup(20, 200), backup(40, 150, 2)]

@@ -4,9 +4,9 @@ import pytest
 from tests.fakes.agent_host import at
 from tests.fakes.wal_history import SimulatedCluster
 
+from kbpg.common.wal import format_lsn
 from kbpg.on_host.backup.planner import Target
 from kbpg.on_host.protocol import AgentError
-from kbpg.wal import format_lsn
 
 WEIGHTS = {"commit": 8, "switch": 3, "backup": 3, "damaged_backup": 1, "failover": 2, "restore": 2, "undo": 1}
 SEEDS = range(60)

@@ -12,6 +12,9 @@ import pytest
 from tests.fakes.steps import use_steps
 
 from kbpg.__main__ import run_command_line
+from kbpg.cli.session import Session, UserInteraction, read_context
+from kbpg.cli.session.checks import check_declared
+from kbpg.common.errors import HostError
 from kbpg.credentials.certificate_store import StoredCertificates, write
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.engine.facts import Facts, NotKnown
@@ -29,14 +32,11 @@ from kbpg.engine.model import (
     Step,
     Want,
 )
-from kbpg.errors import HostError
-from kbpg.hosts.connect import raise_if_unreachable
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.settings import NullRecorder
+from kbpg.engine.needs import Needs, Situation
+from kbpg.engine.transport.connect import raise_if_unreachable
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.settings import NullRecorder
 from kbpg.inventory.load import load
-from kbpg.needs import Needs, Situation
-from kbpg.session import Session, UserInteraction, read_context
-from kbpg.session.checks import check_declared
 
 INVENTORY = """\
 cluster: {name: test}

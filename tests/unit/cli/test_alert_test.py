@@ -14,7 +14,7 @@ from tests.unit.cli.test_monitoring import documented_keys
 from kbpg.__main__ import run_command_line
 from kbpg.capabilities.monitoring.alertmanager import LOG_DELIVERIES, render_alertmanager_config
 from kbpg.engine.model import Runtime
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.services.files import FileFact, FileState, content_digest
 
 RECEIVERS = """\
@@ -79,7 +79,7 @@ def server(monkeypatch, tmp_path, clock):
     Path("credentials/postgres.env").write_text(CREDENTIALS)
     Path("credentials/postgres.env").chmod(0o600)
     with Alertmanager() as found:
-        monkeypatch.setattr("kbpg.session.opening.connect_all", lambda *_: ({"proxy-1": found.host}, {}))
+        monkeypatch.setattr("kbpg.cli.session.opening.connect_all", lambda *_: ({"proxy-1": found.host}, {}))
         monkeypatch.setattr(Runtime, "read", lambda runtime, fact, host: found.read(runtime, fact))
         Thread(target=found.serve_forever, args=(0.01,), daemon=True).start()
         yield found

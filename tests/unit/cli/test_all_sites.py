@@ -18,25 +18,25 @@ from tests.unit.cli.conftest import CREDENTIALS, Scenario, Thing
 from kbpg.__main__ import run_command_line
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.capabilities.sites.status import STATUS
+from kbpg.cli.session import Session, read_context
+from kbpg.cli.session.checks import check_declared
+from kbpg.common.errors import NotConverged, Unreachable
 from kbpg.credentials import client_certificates as store
 from kbpg.credentials.certificate_store import load as load_certificates
 from kbpg.credentials.certificate_store import write as write_certificates
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Stage, Step
+from kbpg.engine.needs import Situation
 from kbpg.engine.options import Options
-from kbpg.errors import NotConverged, Unreachable
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import Output
-from kbpg.hosts.settings import NullRecorder
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.host import Output
+from kbpg.engine.transport.settings import NullRecorder
 from kbpg.inventory.load import load
 from kbpg.inventory.topology import SiteRole
-from kbpg.needs import Situation
 from kbpg.operations import config, standby_first
 from kbpg.operations.replace_ca import NEW_CA
 from kbpg.services.site_changes import PENDING_STATE, clear_pending, read_pending_changes, record_pending
-from kbpg.session import Session, read_context
-from kbpg.session.checks import check_declared
 from kbpg.steps.s00_credentials import CredentialsFile
 
 A, B = "a/inventory.yaml", "b/inventory.yaml"
@@ -116,7 +116,9 @@ def pair(tmp_path, monkeypatch):
     monkeypatch.setattr("kbpg.cli.all_sites.await_replay", lambda *_: None)
     monkeypatch.setattr("kbpg.engine.canary.WriteCanary.start", lambda _: None)
     monkeypatch.setattr("kbpg.services.tls_change.is_tls_mode_changing", lambda *_, **more: False)
-    monkeypatch.setattr("kbpg.resources.certificate_names.refuse_partial_run_during_rename", lambda *_: None)
+    monkeypatch.setattr(
+        "kbpg.steps.resources.certificate_names.refuse_partial_run_during_rename", lambda *_: None
+    )
     monkeypatch.setattr("kbpg.cli.apply.membership_facts", lambda _: {})
     monkeypatch.setattr(standby_first, "can_precede_source", lambda _: True)
     monkeypatch.setattr(standby_first, "growing_limits", lambda _: pair.limits)

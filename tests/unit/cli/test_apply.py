@@ -20,9 +20,9 @@ from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.apply import APPLY_ALL_NEEDS
 from kbpg.cli.install import STEP_NEEDS
 from kbpg.cli.plan import PLAN_NEEDS
+from kbpg.common.errors import AccessDenied, InputError, Unreachable
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
-from kbpg.errors import AccessDenied, InputError, Unreachable
 from kbpg.services.consensus_record import ConsensusRecord
 from kbpg.steps import all_steps
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kbpg.cli.options import redact_arguments, secrets_in_assignments
-from kbpg.secret import mask_secret_settings
+from kbpg.common.secret import mask_secret_settings
 
 
 @pytest.mark.parametrize(

@@ -13,10 +13,10 @@ from tests.unit.cli.conftest import Scenario
 
 from kbpg.__main__ import run_command_line
 from kbpg.cli import session_setup
-from kbpg.errors import UsageError
+from kbpg.cli.session import Session
+from kbpg.common.errors import UsageError
+from kbpg.common.secret import Secret
 from kbpg.operations import config
-from kbpg.secret import Secret
-from kbpg.session import Session
 
 
 @pytest.fixture

@@ -12,9 +12,9 @@ from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.console import Console, Line, Style, require_confirmation, to_plain_text
+from kbpg.common.errors import Refused
+from kbpg.common.secret import Secret
 from kbpg.engine.options import Options
-from kbpg.errors import Refused
-from kbpg.secret import Secret
 
 LINES = [
     Line("03 haproxy", Style.TITLE),

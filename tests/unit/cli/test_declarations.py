@@ -18,11 +18,11 @@ from kbpg.cli.app import build_root_command
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group, command_with_subcommands
 from kbpg.cli.reference import TABLES, render_markdown
+from kbpg.cli.session import UserInteraction, open_session
+from kbpg.common.errors import Refused
 from kbpg.engine.capability import Capabilities, Capability, CommandEntry
+from kbpg.engine.needs import NO_SESSION, Access, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import Refused
-from kbpg.needs import NO_SESSION, Access, Needs, Situation
-from kbpg.session import UserInteraction, open_session
 
 PAGE = Path(__file__).parents[3] / "docs" / "command-restrictions.md"
 NEW_COMMAND = Needs(Access.CONFIGURE)

@@ -11,16 +11,16 @@ from tests.fakes.fake_host import FakeFile
 from tests.unit.cli.conftest import CREDENTIALS, DATABASES, PASSWORD
 from tests.unit.cli.test_outdated_files import alice, hosts  # noqa: F401 (fixtures)
 
-from kbpg import session
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.cli import session
+from kbpg.common.errors import CredentialsError, KbpgError
 from kbpg.credentials.certificate_store import StoredCertificates, write
 from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.engine.needs import Access, Needs
 from kbpg.engine.options import Options
-from kbpg.errors import CredentialsError, KbpgError
-from kbpg.hosts.host import Output
-from kbpg.hosts.trust import Trust
+from kbpg.engine.transport.host import Output
+from kbpg.engine.transport.trust import Trust
 from kbpg.inventory.load import load
-from kbpg.needs import Access, Needs
 
 pytestmark = [pytest.mark.external, pytest.mark.usefixtures("hosts")]
 OPENED = "the session was opened"

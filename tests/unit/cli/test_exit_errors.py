@@ -13,8 +13,8 @@ import pytest
 from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.__main__ import run_command_line
+from kbpg.common.errors import CommandFailed, InventoryError, LockHeld, Refused
 from kbpg.engine.facts import NotKnown
-from kbpg.errors import CommandFailed, InventoryError, LockHeld, Refused
 
 Capture = pytest.CaptureFixture[str]
 SECRET = "wonderful-secret-0123456789"
@@ -129,13 +129,13 @@ def test_closed_pipe_is_not_an_error(tmp_path: Path) -> None:
 def test_invalid_credentials_or_inventory_open_no_connection(
     scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
-    from kbpg.session import open_session
+    from kbpg.cli.session import open_session
 
     def connect(*args: object, **more: object) -> None:
         raise AssertionError("a connection was opened")
 
     monkeypatch.setattr("kbpg.cli.session_setup.open_session", open_session)
-    monkeypatch.setattr("kbpg.hosts.ssh.connect", connect)
+    monkeypatch.setattr("kbpg.engine.transport.ssh.connect", connect)
     good = Path("credentials/postgres.env").read_text()
     Path("credentials/postgres.env").write_text(good + "POSTGRES_APP_PASS='again'\n")
     assert run_command_line(["apply-all"]) == 2

@@ -9,16 +9,16 @@ from tests.fakes.small_cluster import DATABASES, PROXIES, context, looking
 
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli import host_removal as command
+from kbpg.cli.session import Session
+from kbpg.common.errors import Refused
 from kbpg.engine.model import Impact, Status
 from kbpg.engine.options import Options
-from kbpg.errors import Refused
 from kbpg.inventory.hosts import Host
 from kbpg.services.consensus import consensus_store, member_addresses
 from kbpg.services.haproxy import ConfiguredServersFact
 from kbpg.services.membership import UnlistedHost
 from kbpg.services.patroni import NodeFact, NodeStatus, StreamingReplica
 from kbpg.services.quorum import ConsensusMember
-from kbpg.session import Session
 
 ADDRESS, NODES = "192.0.2.4", (*DATABASES, "db-4")
 UNLISTED = [UnlistedHost(ADDRESS, frozenset({"db"}))]

@@ -11,13 +11,13 @@ from tests.fakes.fake_host import FakeFile
 from tests.unit.cli import test_recover
 from tests.unit.cli.test_recover import BASE, all_files
 
-from kbpg import session
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.cli import session
 from kbpg.cli.console import Console
 from kbpg.cli.credentials import ROTATE_NEEDS
+from kbpg.common.prompts import Prompter
 from kbpg.engine.options import Options
 from kbpg.inventory.load import load
-from kbpg.prompts import Prompter
 
 pytestmark = pytest.mark.slow
 

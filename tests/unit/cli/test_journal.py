@@ -11,9 +11,9 @@ import pytest
 from syrupy.assertion import SnapshotAssertion
 
 from kbpg.__main__ import run_command_line
+from kbpg.common.errors import Refused
+from kbpg.common.secret import Secret
 from kbpg.engine.journal import Journal, Redactor, run_metadata
-from kbpg.errors import Refused
-from kbpg.secret import Secret
 
 Capture = pytest.CaptureFixture[str]
 DIRECTORY = Path(".kbpg/journal")

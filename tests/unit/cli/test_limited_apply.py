@@ -5,7 +5,7 @@ import pytest
 from kbpg import steps
 from kbpg.__main__ import run_command_line
 from kbpg.engine.model import Step
-from kbpg.resources.admissions import NoAdmissionOutsideLimit
+from kbpg.steps.resources.admissions import NoAdmissionOutsideLimit
 
 pytestmark = pytest.mark.external
 

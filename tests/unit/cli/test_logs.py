@@ -11,10 +11,10 @@ from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.__main__ import run_command_line
 from kbpg.cli.log_output import LogPrinter
-from kbpg.errors import HostError
-from kbpg.hosts.attached import AttachedCommand
+from kbpg.common.errors import HostError
+from kbpg.common.wait import Poll
+from kbpg.engine.transport.attached import AttachedCommand
 from kbpg.operations.logs import merge, reader, transfer
-from kbpg.wait import Poll
 
 pytestmark = pytest.mark.external
 

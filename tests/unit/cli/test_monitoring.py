@@ -21,15 +21,15 @@ from tests.unit.health.test_health_findings import wrong_mode
 
 from kbpg.__main__ import run_command_line
 from kbpg.capabilities.monitoring import cli as monitoring
+from kbpg.cli.session import Session, read_context
 from kbpg.credentials.certificate_store import StoredCertificates, write
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.model import ExtraSecrets, generate
+from kbpg.engine.needs import READ_FOR_DIAGNOSIS, Needs
 from kbpg.engine.options import Options
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.settings import NullRecorder
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.settings import NullRecorder
 from kbpg.inventory.load import load
-from kbpg.needs import READ_FOR_DIAGNOSIS, Needs
-from kbpg.session import Session, read_context
 
 Capture = pytest.CaptureFixture[str]
 METRICS = "/opt/keybuzz/monitoring/metrics"

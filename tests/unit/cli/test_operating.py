@@ -10,7 +10,7 @@ import pytest
 
 from kbpg.__main__ import run_command_line
 from kbpg.cli import operate
-from kbpg.errors import HostError
+from kbpg.common.errors import HostError
 from kbpg.operations.restart import RestartResult
 
 Capture = pytest.CaptureFixture[str]
@@ -23,7 +23,7 @@ def unconnected(scenario: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     def connect(*args: object, **more: object) -> None:
         raise AssertionError("a connection was opened")
 
-    monkeypatch.setattr("kbpg.hosts.ssh.connect", connect)
+    monkeypatch.setattr("kbpg.engine.transport.ssh.connect", connect)
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,8 @@ from kbpg.__main__ import run_command_line
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.app import build_root_command
 from kbpg.cli.options import COMMANDS_WITH_LIMIT
+from kbpg.common.errors import Exit
 from kbpg.engine.options import Options
-from kbpg.errors import Exit
 
 Capture = pytest.CaptureFixture[str]
 
@@ -184,7 +184,7 @@ def test_no_arguments_prints_usage(capsys: Capture) -> None:
 
 
 def test_version(capsys: Capture) -> None:
-    from kbpg.version import kbpg_version
+    from kbpg.common.version import kbpg_version
 
     assert run_command_line(["--version"]) == 0
     assert capsys.readouterr().out == f"kbpg {kbpg_version()}\n"

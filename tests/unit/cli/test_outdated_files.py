@@ -16,21 +16,21 @@ from tests.fakes.fake_host import FakeDirectory, FakeFile, FakeHost
 from tests.fakes.steps import use_steps
 from tests.unit.cli.conftest import CREDENTIALS, DATABASES, INVENTORY, PASSWORD, PROXIES
 
-from kbpg import session
 from kbpg.__main__ import run_command_line
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.cli import session
 from kbpg.cli.config import SET_NEEDS
 from kbpg.cli.console import Console
 from kbpg.cli.credentials import ROTATE_NEEDS
 from kbpg.cli.operate import FAILOVER_NEEDS
+from kbpg.common.errors import Unreachable
+from kbpg.common.prompts import Prompter
 from kbpg.credentials.certificate_store import StoredCertificates, write
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.engine.model import Step
 from kbpg.engine.options import Options
-from kbpg.errors import Unreachable
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.load import load
-from kbpg.prompts import Prompter
 from kbpg.services.files import NOT_FOUND_STATUS, FileFact
 from kbpg.steps import all_steps
 
@@ -64,7 +64,7 @@ def hosts(scenario, monkeypatch):
         return up, scenario.unreachable
 
     monkeypatch.setattr("kbpg.cli.session_setup.open_session", session.open_session)
-    monkeypatch.setattr("kbpg.session.opening.connect_all", connect)
+    monkeypatch.setattr("kbpg.cli.session.opening.connect_all", connect)
     use_steps(monkeypatch, (*all_steps(CAPABILITIES), Step(5, "roles", "", lambda context: [])))
     return found
 
@@ -385,8 +385,8 @@ def test_newer_format_is_refused(alice, hosts):
 
 
 def test_history_is_bounded(alice, hosts, monkeypatch):
-    monkeypatch.setattr("kbpg.records.applied.MAX_REVISIONS", 2)
-    monkeypatch.setattr("kbpg.records.applied.MAX_SUPERSEDED", 2)
+    monkeypatch.setattr("kbpg.cluster.records.applied.MAX_REVISIONS", 2)
+    monkeypatch.setattr("kbpg.cluster.records.applied.MAX_SUPERSEDED", 2)
     for number in range(3):
         alice.credentials.write_text(EDITED.replace("purpose", str(number)))
         alice.publish(build={"revision": str(number)})

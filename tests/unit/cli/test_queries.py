@@ -22,10 +22,10 @@ from tests.unit.cli.conftest import CREDENTIALS, INVENTORY, PASSWORD
 
 from kbpg.__main__ import run_command_line
 from kbpg.capabilities.history.statements import EXTENSION_SCHEMA_SQL
-from kbpg.errors import Unreachable
-from kbpg.hosts.controller import LocalHost
-from kbpg.records.applied import AppliedRecord, Origin, Revision
-from kbpg.secret import mask_sql_passwords
+from kbpg.cluster.records.applied import AppliedRecord, Origin, Revision
+from kbpg.common.errors import Unreachable
+from kbpg.common.secret import mask_sql_passwords
+from kbpg.engine.transport.controller import LocalHost
 
 pytestmark = pytest.mark.external
 

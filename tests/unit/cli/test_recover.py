@@ -18,21 +18,21 @@ from tests.fakes.steps import use_steps
 from tests.unit.cli.conftest import CREDENTIALS, PASSWORD
 from tests.unit.cli.test_outdated_files import RECORD, STATE, read_file, stored_text
 
-from kbpg import session
 from kbpg.__main__ import run_command_line
 from kbpg.capabilities.backup.services.pgbackrest import SecretsFact, render_backup_files
 from kbpg.capabilities.monitoring.alertmanager import render_alertmanager_config
 from kbpg.capabilities.monitoring.heartbeat import read_url
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.cli import session
+from kbpg.common.errors import Unreachable
+from kbpg.common.secret import Secret
 from kbpg.credentials import scram
 from kbpg.credentials.certificate_store import StoredCertificates, write
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.engine.model import Step
 from kbpg.engine.options import Options
-from kbpg.errors import Unreachable
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.load import load
-from kbpg.secret import Secret
 from kbpg.services.files import FileFact
 from kbpg.services.running_config import PatroniInUseFact, PoolerInUseFact
 from kbpg.services.templates import render
@@ -174,9 +174,11 @@ class Disaster:
 def disaster(scenario, tmp_path, monkeypatch, capsys):
     found = Disaster(tmp_path, capsys)
     monkeypatch.setattr("kbpg.cli.session_setup.open_session", session.open_session)
-    monkeypatch.setattr("kbpg.session.opening.connect_all", found.connect)
+    monkeypatch.setattr("kbpg.cli.session.opening.connect_all", found.connect)
     monkeypatch.setattr("kbpg.cli.recover.connect_all", found.connect)
-    monkeypatch.setattr("kbpg.hosts.ssh.connect", lambda *args, **more: next(iter(found.hosts.values())))
+    monkeypatch.setattr(
+        "kbpg.engine.transport.ssh.connect", lambda *args, **more: next(iter(found.hosts.values()))
+    )
     monkeypatch.setattr("kbpg.capabilities.sites.restrictions.check_command", lambda *args: None)
     use_steps(monkeypatch, (all_steps(CAPABILITIES)[0], Step(5, "roles", "", lambda context: [])))
     found.install()

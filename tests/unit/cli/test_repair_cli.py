@@ -10,11 +10,11 @@ import pytest
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.console import Console, to_plain_text
 from kbpg.cli.diagnose import ConsoleRepairPrompter, format_repair_summary
+from kbpg.common.errors import HostError, Refused
+from kbpg.common.secret import mask_json_strings
 from kbpg.engine.options import Options
-from kbpg.errors import HostError, Refused
 from kbpg.health.finding import Action, Finding, Repair, Severity
 from kbpg.health.repair import RepairAttempt, RepairVerdict
-from kbpg.secret import mask_json_strings
 
 REPAIR = Repair(Action.REINITIALIZE, "db-2", "clone db-2 anew from db-1", "its data is removed first")
 FINDING = Finding(

@@ -21,10 +21,10 @@ from tests.unit.cli.conftest import CREDENTIALS
 from kbpg.__main__ import run_command_line
 from kbpg.capabilities.sites.status import STATUS
 from kbpg.cli.console import EXIT_INTERRUPTED
+from kbpg.common.errors import Unreachable
 from kbpg.credentials import ca_replacement, certificates, storage
 from kbpg.engine.model import Placed, Stage, Step
-from kbpg.errors import Unreachable
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.topology import SiteRole
 from kbpg.operations.replace_ca import ReplaceCaPhase
 from kbpg.services.files import NOT_FOUND_STATUS, FileFact, content_digest
@@ -75,7 +75,7 @@ class Hosts:
             Step(5, "roles", "", lambda context: []),
         )
         use_steps(monkeypatch, fake_steps)
-        monkeypatch.setattr("kbpg.session.opening.connect_all", self._connect)
+        monkeypatch.setattr("kbpg.cli.session.opening.connect_all", self._connect)
         monkeypatch.setattr("kbpg.capabilities.sites.restrictions.check_command", lambda *arguments: None)
         monkeypatch.setattr("kbpg.capabilities.sites.status.STATUS", replace(STATUS, site_role=self._role))
         monkeypatch.setattr("kbpg.engine.run.WriteOutageGuard.can_start_changes", lambda *arguments: True)

@@ -21,11 +21,11 @@ from kbpg.capabilities.backup.operations import delayed_replica, restore_copy
 from kbpg.capabilities.backup.operations.restore_placement import CopyPlacement
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.console import Console
+from kbpg.common.errors import Refused, UsageError
+from kbpg.common.secret import Secret
 from kbpg.engine.options import Options
-from kbpg.errors import Refused, UsageError
 from kbpg.on_host.backup.messages import Loaded
 from kbpg.on_host.backup.planner import Target
-from kbpg.secret import Secret
 
 
 @pytest.fixture(autouse=True)

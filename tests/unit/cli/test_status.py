@@ -24,14 +24,14 @@ from tests.fakes.clock import Clock, for_kbpg
 from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.__main__ import run_command_line
-from kbpg.errors import ConnectionLost, HostError, Unreachable
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import Output
-from kbpg.hosts.settings import NullRecorder
-from kbpg.needs import READ_FOR_DIAGNOSIS, Needs
-from kbpg.report.page_sections import PageSection, PageSections
+from kbpg.cli.report.page_sections import PageSection, PageSections
+from kbpg.cli.session import Session, open_session, read_context
+from kbpg.common.errors import ConnectionLost, HostError, Unreachable
+from kbpg.engine.needs import READ_FOR_DIAGNOSIS, Needs
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.host import Output
+from kbpg.engine.transport.settings import NullRecorder
 from kbpg.services.files import NOT_FOUND_STATUS
-from kbpg.session import Session, open_session, read_context
 
 Capture = pytest.CaptureFixture[str]
 Answers = dict[str, dict[str, Any]]
@@ -337,7 +337,7 @@ def test_served_page_is_cached_for_the_refresh_interval(
         pages.extend((page(True), page(True)))
         signal.raise_signal(signal.SIGINT)
 
-    monkeypatch.setattr("kbpg.report.http_server.serve_page", serve)
+    monkeypatch.setattr("kbpg.cli.report.http_server.serve_page", serve)
     with cluster(monkeypatch, WHOLE):
         assert run_command_line(["status", "--serve", "--watch", "60"]) == 0
     assert "http://127.0.0.1:8480/" in capsys.readouterr().out
@@ -353,7 +353,7 @@ def test_served_sections_need_the_token(scenario, monkeypatch):
         pages.update({has_token: page(has_token) for has_token in (True, False)})
         signal.raise_signal(signal.SIGINT)
 
-    monkeypatch.setattr("kbpg.report.http_server.serve_page", serve)
+    monkeypatch.setattr("kbpg.cli.report.http_server.serve_page", serve)
     monkeypatch.setattr(
         PageSections, "latest", lambda *_: [PageSection("load", "Load", error="select salary")]
     )
@@ -395,7 +395,7 @@ def test_unusable_credentials_are_rejected_before_connecting(
     def connect(*args: object, **more: object) -> None:
         raise AssertionError("a connection was opened")
 
-    monkeypatch.setattr("kbpg.hosts.ssh.connect", connect)
+    monkeypatch.setattr("kbpg.engine.transport.ssh.connect", connect)
     monkeypatch.setattr("kbpg.cli.status.open_session", open_session)
     file = Path("credentials/postgres.env")
     if text is None:

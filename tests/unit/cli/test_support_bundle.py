@@ -14,9 +14,9 @@ from tests.unit.cli.conftest import DATABASES, INVENTORY, PASSWORD, PROXIES
 from tests.unit.cli.test_logs import PATRONI, SERVER, hosts  # noqa: F401 (a fixture)
 
 from kbpg.__main__ import run_command_line
+from kbpg.common.errors import Unreachable
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.journal import Journal, Redactor
-from kbpg.errors import Unreachable
 from kbpg.health.diagnose import Diagnosis
 from kbpg.health.finding import Finding, Severity
 
@@ -31,7 +31,7 @@ FINDING = Finding(
 
 @pytest.fixture(autouse=True)
 def without_queries(monkeypatch):
-    monkeypatch.setattr("kbpg.report.bundle.query_hosts", lambda *_: Facts(FactStore(), "controller"))
+    monkeypatch.setattr("kbpg.cli.report.bundle.query_hosts", lambda *_: Facts(FactStore(), "controller"))
     monkeypatch.setattr("kbpg.cli.support_bundle.diagnose_cluster", lambda *_: Diagnosis((FINDING,), 0))
 
 
@@ -85,7 +85,7 @@ def test_log_entry(tmp_path, logged, kept):
 
 
 def test_logs_are_bounded(tmp_path, monkeypatch):
-    monkeypatch.setattr("kbpg.report.bundle.MAX_ENTRIES_PER_LOG", 5)
+    monkeypatch.setattr("kbpg.cli.report.bundle.MAX_ENTRIES_PER_LOG", 5)
     lines = [f"10:0{minute} {PATRONI} {'x' * 9000}" for minute in range(3) for _ in range(9)]
     append_log(tmp_path / "db-3", "patroni", *lines)
     files = take_bundle()

@@ -9,8 +9,8 @@ from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli import session_setup
 from kbpg.cli.console import Console
 from kbpg.cluster import switchover_warnings
+from kbpg.common.errors import Refused
 from kbpg.engine.options import Options
-from kbpg.errors import Refused
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from psycopg.conninfo import conninfo_to_dict
 from tests.fakes.kubernetes import DEPLOYMENT, environment_and_files, secret_values
 
 from kbpg.__main__ import run_command_line
-from kbpg.secret import Secret
+from kbpg.common.secret import Secret
 from kbpg.services.connection_strings import Endpoint
 from kbpg.services.kubernetes_secret import format_secret
 

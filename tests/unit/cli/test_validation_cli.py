@@ -14,15 +14,15 @@ from tests.fakes.validation_scenario import document, pretended, scenario
 
 from kbpg.__main__ import run_command_line
 from kbpg.cli.console import Style, to_plain_text
+from kbpg.cli.session import Session, UserInteraction, read_context
 from kbpg.cli.validate import VALIDATE_NEEDS, format_results
+from kbpg.common.errors import Unreachable
 from kbpg.drills.measurements import DrillMeasurement, save_measurements
-from kbpg.errors import Unreachable
+from kbpg.engine.needs import Needs, Situation
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.settings import NullRecorder
 from kbpg.health.acceptance.run import ALL_CHECKS
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.settings import NullRecorder
 from kbpg.inventory.load import load
-from kbpg.needs import Needs, Situation
-from kbpg.session import Session, UserInteraction, read_context
 
 Capture = pytest.CaptureFixture[str]
 PASSWORD = "wonderful-secret-0123456789"
@@ -56,7 +56,7 @@ def away(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Any]:
         }
         yield Session(context, found, {}, LocalHost(), NullRecorder(), lost)
 
-    monkeypatch.setattr("kbpg.session.open_session", open_session)
+    monkeypatch.setattr("kbpg.cli.session.open_session", open_session)
     return opened
 
 

@@ -21,10 +21,10 @@ from kbpg.cluster.replicas import (
     find_primary,
     list_switchover_candidates,
 )
+from kbpg.common.errors import Refused, UsageError
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
-from kbpg.errors import Refused, UsageError
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.sql_facts import RowsFact
 

@@ -8,8 +8,8 @@ import pytest
 from kbpg.cluster import clone_size
 from kbpg.cluster.clone_size import FileSystemFact, TablespaceSizesFact, group_by_file_system
 from kbpg.cluster.replicas import ReplicaState, check_disk_space_for_clone
-from kbpg.errors import Refused
-from kbpg.hosts.controller import LocalHost
+from kbpg.common.errors import Refused
+from kbpg.engine.transport.controller import LocalHost
 
 GB = 1 << 30
 SEEN = ReplicaState("db-2", ("db-1",), size=GB, leader_size=GB, free=10 * GB)

@@ -4,8 +4,8 @@ import pytest
 from tests.fakes.small_cluster import PROXIES, context, hosts, looking
 
 from kbpg.cluster.pooler_pause import await_no_long_transactions
+from kbpg.common.errors import NotConverged
 from kbpg.engine.facts import Facts
-from kbpg.errors import NotConverged
 
 
 @pytest.fixture

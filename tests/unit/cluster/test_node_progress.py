@@ -6,12 +6,12 @@ import pytest
 from tests.fakes.small_cluster import DATABASES, context, hosts, looking
 
 from kbpg.cluster.node_progress import poll_while_advancing
+from kbpg.common.wal import segment_name
 from kbpg.engine.facts import NotKnown
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.services.node_work import NodeWorkFact
 from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RowsFact
-from kbpg.wal import segment_name
 
 NODE = NodeFact(8008)
 WORK = NodeWorkFact()

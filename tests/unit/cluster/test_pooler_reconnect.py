@@ -11,8 +11,8 @@ from tests.fakes.small_cluster import context
 from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.cluster import pooler_pause, pooler_reconnect, process_pause
-from kbpg.errors import HostError, LockLost
-from kbpg.hosts import sql
+from kbpg.common.errors import HostError, LockLost
+from kbpg.engine.transport import sql
 from kbpg.services import pgbouncer
 
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from kbpg.cluster.pooler_route import await_local_routes
-from kbpg.errors import HostError
+from kbpg.common.errors import HostError
 from kbpg.services import pgbouncer
 
 pytestmark = pytest.mark.usefixtures("clock")

@@ -24,8 +24,8 @@ from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.operations import restart
 from kbpg.operations.restart import RestartResult, restart_nodes
-from kbpg.resources import rolling
 from kbpg.services.patroni import NodeFact, NodeStatus
+from kbpg.steps.resources import rolling
 
 LATE = {"px-2": "could not write to db-1 through this proxy: no route to host"}
 

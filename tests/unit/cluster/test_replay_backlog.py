@@ -5,11 +5,11 @@ from unittest.mock import Mock
 import pytest
 
 from kbpg.cluster import candidate_preparation
-from kbpg.errors import NotConverged, Refused
+from kbpg.common.errors import NotConverged, Refused
+from kbpg.common.wait import Poll
 from kbpg.operations import failover
 from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RowsFact
-from kbpg.wait import Poll
 
 MB = 1 << 20
 

@@ -8,12 +8,12 @@ from tests.unit.inventory.test_node_roles import DELAYED, REPLICA, THREE, VOTER,
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.queries import AssessmentQueries, PostgresStatus, ReplicationConnection
 from kbpg.cluster.assessment.verdict import assess
+from kbpg.common.errors import Refused
 from kbpg.engine.facts import Facts, FactStore, LoginRejected
-from kbpg.errors import Refused
 from kbpg.operations.failover import FailoverState
-from kbpg.resources.wal_position import WalPosition
 from kbpg.services.patroni import NodeFact, NodeStatus, ProbeReport, StreamingReplica
 from kbpg.services.quorum import ConsensusMember
+from kbpg.steps.resources.wal_position import WalPosition
 
 NODE = NodeStatus("running", "replica", 2, "4.1.5", "7", False, False, True, ())
 

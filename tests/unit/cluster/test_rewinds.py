@@ -5,7 +5,7 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context, runtime
 
 from kbpg.cluster import rewinds
-from kbpg.errors import Refused
+from kbpg.common.errors import Refused
 
 
 def cluster(*addresses):

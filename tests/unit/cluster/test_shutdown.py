@@ -12,8 +12,8 @@ from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.cluster import shutdown
 from kbpg.cluster.pooler_pause import PAUSE_EXTENSION
-from kbpg.errors import Refused
-from kbpg.hosts.host import Output
+from kbpg.common.errors import Refused
+from kbpg.engine.transport.host import Output
 from kbpg.operations import raft_password
 from kbpg.services import checkpointer
 
@@ -108,7 +108,7 @@ def test_a_container_is_killed_only_if_its_shutdown_stalls(monkeypatch, verb, sh
             primary.stopped.set()
         return primary.samples * 30
 
-    monkeypatch.setattr("kbpg.meter.time", SimpleNamespace(monotonic=a_sample_every_half_minute))
+    monkeypatch.setattr("kbpg.common.meter.time", SimpleNamespace(monotonic=a_sample_every_half_minute))
     shut_down(runtime(primary), "db-1")
     assert primary.was_killed == is_killed
     assert primary.verbs == {verb}

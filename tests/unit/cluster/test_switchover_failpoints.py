@@ -16,7 +16,7 @@ from tests.fakes.small_cluster import PROXIES
 from kbpg.cluster import pooler_pause, switchover
 from kbpg.cluster.pooler_pause import PausePhase, clear_leftover_pauses
 from kbpg.cluster.switchover import SwitchoverPhase
-from kbpg.hosts import sql
+from kbpg.engine.transport import sql
 from kbpg.services import pgbouncer
 from kbpg.services.docker import PROXY_CONTAINERS
 from kbpg.services.state_file import PAUSE_STATE

@@ -19,8 +19,8 @@ from kbpg.cluster import switchover as module
 from kbpg.cluster.patroni_change import PatroniRefused
 from kbpg.cluster.replicas import Candidate
 from kbpg.cluster.switchover import ProxyWriteProbe, SwitchoverResult, switchover
+from kbpg.common.errors import ConnectionLost, HostError, LockLost, NotConverged
 from kbpg.engine.model import Runtime
-from kbpg.errors import ConnectionLost, HostError, LockLost, NotConverged
 from kbpg.services.consensus import member_status_fact
 from kbpg.services.quorum import ConsensusMember
 

@@ -28,9 +28,9 @@ from kbpg.cluster.pooler_pause import (
     pause_clients,
     proxies_with_running_pgbouncer,
 )
+from kbpg.common.errors import HostError, KbpgError, NotConverged
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, KbpgError, NotConverged
-from kbpg.hosts import sql
+from kbpg.engine.transport import sql
 from kbpg.services import pgbouncer
 from kbpg.services.docker import PROXY_CONTAINERS
 

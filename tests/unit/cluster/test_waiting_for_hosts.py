@@ -9,13 +9,13 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context, runtime
 
 from kbpg.cluster import replicas, switchover
+from kbpg.common.errors import ConnectionLost, KbpgError, NotConverged
 from kbpg.engine.model import Change, Runtime
-from kbpg.errors import ConnectionLost, KbpgError, NotConverged
 from kbpg.health import repair
 from kbpg.operations import config, failover, raft, raft_password, reinit
-from kbpg.resources.adoption import SwitchoverPrerequisites
-from kbpg.resources.patroni import DynamicConfig
 from kbpg.services.patroni import NodeFact, NodeStatus, StreamingReplica
+from kbpg.steps.resources.adoption import SwitchoverPrerequisites
+from kbpg.steps.resources.patroni import DynamicConfig
 
 NODE = NodeFact(8008)
 LONG = 5.0
@@ -190,9 +190,9 @@ def test_candidate_wait_fails_when_the_connection_is_lost(monkeypatch: pytest.Mo
 
 
 def test_adoption_wait_fails_only_if_the_primary_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kbpg.resources.adoption.patch_dynamic_config", lambda *_: None)
+    monkeypatch.setattr("kbpg.steps.resources.adoption.patch_dynamic_config", lambda *_: None)
     monkeypatch.setattr("kbpg.cluster.patroni_change.CONFIG_REFRESH_TIMEOUT", 0.05)
-    monkeypatch.setattr("kbpg.resources.adoption.SYNCHRONOUS_DEADLINE", 0.05)
+    monkeypatch.setattr("kbpg.steps.resources.adoption.SYNCHRONOUS_DEADLINE", 0.05)
     first = SwitchoverPrerequisites(context())
 
     def outcome(*gone: str) -> KbpgError:

@@ -8,14 +8,14 @@ import pytest
 from tests.fakes.small_cluster import HOSTS
 
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.cli.session import read_context
+from kbpg.common.errors import CredentialsError, UsageError
+from kbpg.common.secret import Secret
 from kbpg.credentials import rotation
 from kbpg.credentials.file import complete_credentials, parse, render
 from kbpg.credentials.model import BACKUP_KEY, EXTERNAL_SECRET_NAMES, ExtraSecrets, all_secrets, generate
 from kbpg.engine.options import Options
-from kbpg.errors import CredentialsError, UsageError
 from kbpg.inventory.load import parse as inventory_of
-from kbpg.secret import Secret
-from kbpg.session import read_context
 
 S3 = "{type: s3, address: s3.example, bucket: b, region: r}"
 AZURE = "{type: azure, account: a, bucket: b}"

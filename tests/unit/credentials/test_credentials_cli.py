@@ -10,10 +10,10 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from kbpg.cli.credentials import app
+from kbpg.common.errors import CredentialsError
+from kbpg.common.secret import Secret
 from kbpg.credentials.file import render, write
 from kbpg.credentials.model import NAMES, generate
-from kbpg.errors import CredentialsError
-from kbpg.secret import Secret
 
 INVENTORY = """
 cluster: {name: test}

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from kbpg.common.secret import Secret
 from kbpg.credentials.file import password_problems, user_name_problems
-from kbpg.secret import Secret
 
 
 @pytest.mark.parametrize(

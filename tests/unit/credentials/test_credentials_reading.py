@@ -13,9 +13,9 @@ from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 from tests.fakes.waiting import HANG_TIMEOUT
 
+from kbpg.common.errors import CredentialsError, Exit
 from kbpg.credentials import file
 from kbpg.credentials.file import check_users_match_inventory, load, parse
-from kbpg.errors import CredentialsError, Exit
 
 BROKEN = sorted((Path(__file__).parent / "broken").glob("*.env"))
 SHELLS = [path for path in map(shutil.which, ("sh", "dash", "bash")) if path]

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from kbpg.common.errors import CredentialsError
+from kbpg.common.secret import Secret
 from kbpg.credentials.file import complete_credentials, load, parse, render, write
 from kbpg.credentials.model import ExtraSecrets, all_secrets, generate, role_password_name
-from kbpg.errors import CredentialsError
-from kbpg.secret import Secret
 
 
 def test_a_new_file_has_the_role_passwords(tmp_path: Path) -> None:

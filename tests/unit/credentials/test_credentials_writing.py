@@ -17,6 +17,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.fakes.waiting import HANG_TIMEOUT
 
+from kbpg.common.errors import CredentialsError
+from kbpg.common.secret import Secret
 from kbpg.credentials.file import (
     ParsedCredentialsFile,
     complete_credentials,
@@ -27,8 +29,6 @@ from kbpg.credentials.file import (
     write,
 )
 from kbpg.credentials.model import NAMES, PASSWORDS, Credentials, all_secrets, generate
-from kbpg.errors import CredentialsError
-from kbpg.secret import Secret
 
 TRICKY = Secret("a'b\"c$d\\e%f@g:h/i ü")
 HAND_WRITTEN = """# ours
@@ -211,7 +211,7 @@ def test_a_concurrent_writer_is_refused(tmp_path: Path) -> None:
 WRITER = """
 import sys
 from kbpg.credentials.file import write
-from kbpg.secret import Secret
+from kbpg.common.secret import Secret
 print("started", flush=True)
 while True:
     for letter in "ab":

@@ -17,11 +17,11 @@ import pytest
 
 from kbpg.__main__ import run_command_line
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.cli.session import read_context
+from kbpg.common.errors import CredentialsError
 from kbpg.credentials import certificate_store, file, rotation
 from kbpg.engine.options import Options
-from kbpg.errors import CredentialsError
-from kbpg.hosts.trust import Trust
-from kbpg.session import read_context
+from kbpg.engine.transport.trust import Trust
 
 pytestmark = [
     pytest.mark.external,
@@ -391,10 +391,10 @@ def test_a_passphrase_is_needed_once_even_with_subprocesses(team, keys, monkeypa
     uri = [sys.executable, "-m", "kbpg", "uri"]
     assert b"needs its passphrase" in subprocess.run(uri, capture_output=True, start_new_session=True).stderr
     script = f"""
-import os, subprocess, kbpg.__main__, kbpg.prompts
+import os, subprocess, kbpg.__main__, kbpg.common.prompts
 os.login_tty(0)
 assert kbpg.__main__.run_command_line(["uri"]) == 0
-subprocess.run({uri}, env=kbpg.prompts.subprocess_environment(), start_new_session=True, check=True)
+subprocess.run({uri}, env=kbpg.common.prompts.subprocess_environment(), start_new_session=True, check=True)
 """
     ours, theirs = pty.openpty()
     with (

@@ -10,11 +10,11 @@ import pytest
 from tests.fakes.pki_scenario import DAY, NOW, Store, inventory, parsed
 from tests.fakes.small_cluster import HOSTS
 
+from kbpg.common.errors import CredentialsError
+from kbpg.common.secret import Secret
 from kbpg.credentials import certificate_store, storage
 from kbpg.credentials.certificate_store import load, required_alt_names, write
 from kbpg.credentials.certificates import CA_LIFETIME, complete_pki
-from kbpg.errors import CredentialsError
-from kbpg.secret import Secret
 
 NAMES = ("db-1", "db-2", "db-3", "kbpg", "px-1", "px-2")
 LEAVES = {f"{name}.crt" for name in NAMES}
@@ -286,7 +286,7 @@ def test_a_concurrent_writer_is_refused(kept: Store, monkeypatch: pytest.MonkeyP
     def busy(descriptor: int, operation: int) -> None:
         raise BlockingIOError
 
-    monkeypatch.setattr("kbpg.local.fcntl.flock", busy)
+    monkeypatch.setattr("kbpg.common.local.fcntl.flock", busy)
     with pytest.raises(CredentialsError, match="another kbpg process is writing"):
         write(kept.complete(renew=True), load(kept.directory))
 

@@ -10,6 +10,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from tests.fakes.pki_scenario import DAY, NOW, inventory, parsed
 
+from kbpg.common.errors import CredentialsError
 from kbpg.credentials.certificate_store import Pki, SubjectAltNames, required_alt_names
 from kbpg.credentials.certificates import (
     CLIENT_USAGE,
@@ -24,7 +25,6 @@ from kbpg.credentials.certificates import (
     new_key,
     pki_for_inventory,
 )
-from kbpg.errors import CredentialsError
 
 CLUSTER = inventory()
 NAMES = required_alt_names(CLUSTER)

@@ -21,6 +21,7 @@ from tests.fakes.pki_scenario import DAY, NOW, inventory
 from tests.unit.credentials.test_pki_user_ca import NAMES, Own
 from tests.unit.local.test_files_as_saved import SAVED
 
+from kbpg.common.errors import CredentialsError
 from kbpg.credentials.certificates import (
     HOST_USAGES,
     CertificateRequirements,
@@ -35,8 +36,7 @@ from kbpg.credentials.certificates import (
     verify_by_handshake,
 )
 from kbpg.credentials.certificates import rfc5280_violations as informal_in
-from kbpg.errors import CredentialsError
-from kbpg.hosts.trust import Trust, ca_certificate_file
+from kbpg.engine.transport.trust import Trust, ca_certificate_file
 
 NO_USAGE = "ca.crt: CN=root: it has no key usage (keyUsage=critical,keyCertSign,cRLSign)"
 

@@ -14,8 +14,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kbpg.common.secret import Secret
 from kbpg.credentials.scram import ITERATIONS, make_verifier, saslprep, verifier_matches
-from kbpg.secret import Secret
 
 VECTORS = json.loads(Path(__file__).with_name("test_scram_vectors.json").read_text("utf-8"))
 BY_CASE = {vector["case"]: vector for vector in VECTORS}

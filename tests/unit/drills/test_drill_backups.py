@@ -19,12 +19,12 @@ from kbpg.capabilities.backup.drills.backups import (
     revert_restore_drill,
 )
 from kbpg.capabilities.backup.operations import restore_resume, restore_undo
+from kbpg.common.errors import KbpgError, Refused
 from kbpg.drills.observer import DrillCluster, RunningDrill
 from kbpg.drills.workload import Attempt, AttemptOutcome
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Runtime
-from kbpg.errors import KbpgError, Refused
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 
 MOMENT = ClockReading(datetime(2026, 12, 24, tzinfo=UTC), asked=10.0, known=10.1)
 

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 from tests.fakes.small_cluster import context
 
+from kbpg.common.wait import Poll
 from kbpg.drills import observer
 from kbpg.drills.observer import NodeSample, Observer
 from kbpg.drills.soak import cluster
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.services.patroni import NodeFact, NodeStatus, StreamingReplica
-from kbpg.wait import Poll
 
 
 def node(role: str, name: str, *replicas: str) -> NodeStatus:

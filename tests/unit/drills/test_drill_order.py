@@ -14,13 +14,13 @@ from tests.fakes.small_cluster import context
 
 from kbpg.capabilities.backup.drills.backups import repository_ports
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.cluster.workflow import DRILL_STATE_FILE
+from kbpg.common.errors import LockHeld, UsageError
 from kbpg.drills import catalogue, host_faults, run, undo
 from kbpg.drills.run import DrillRequest, describe_skipped_drills, drills_in_run_order, select_runnable_drills
 from kbpg.drills.undo import UndoKind, UndoStep
-from kbpg.errors import LockHeld, UsageError
 from kbpg.inventory.model import Inventory
 from kbpg.operations import patroni_pause
-from kbpg.workflow import DRILL_STATE_FILE
 
 POWER = 'drills: {power_off: [virsh, destroy, "{host}"], power_on: [virsh, start, "{host}-{address}"]}\n'
 

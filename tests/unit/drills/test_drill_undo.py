@@ -10,13 +10,13 @@ from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.small_cluster import DATABASES, context
 
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.cluster.workflow import DRILL_STATE_FILE
 from kbpg.drills import run, undo
 from kbpg.drills.catalogue import find_drill_by_name
 from kbpg.drills.observer import DrillCluster
 from kbpg.drills.undo import DrillPhase
 from kbpg.drills.workload import ClientMix
-from kbpg.hosts.reconnecting import ReconnectingHosts
-from kbpg.workflow import DRILL_STATE_FILE
+from kbpg.engine.transport.reconnecting import ReconnectingHosts
 
 RELEASED_KINDS = """power-on start-containers continue receive-again rejoin-network reach-repository start-repository
 data-of-before start-with-raft free-disk leave-small-disk drop-database"""

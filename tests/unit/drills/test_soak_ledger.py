@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kbpg.common.errors import KbpgError
 from kbpg.drills.soak.ledger import Commit, Cutover, Ledger, commits_of
 from kbpg.drills.workload import Attempt, AttemptOutcome
-from kbpg.errors import KbpgError
 
 
 def commit(second, timeline=1):

@@ -6,7 +6,7 @@ import pytest
 
 from kbpg.capabilities.log_shipping.shipper import Delivery
 from kbpg.capabilities.log_shipping.soak import check_logs_are_delivered
-from kbpg.errors import KbpgError
+from kbpg.common.errors import KbpgError
 
 
 def test_only_the_hosts_that_do_not_catch_up_are_named(clock):

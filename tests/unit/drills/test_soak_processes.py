@@ -8,11 +8,11 @@ from tests.fakes.small_cluster import HOSTS, context
 
 from kbpg.capabilities.backup.drills import soak
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.common.errors import KbpgError, Refused
+from kbpg.common.prompts import SudoPasswords
+from kbpg.common.secret import Secret
 from kbpg.drills.soak import commands, faults
 from kbpg.engine.options import Options
-from kbpg.errors import KbpgError, Refused
-from kbpg.prompts import SudoPasswords
-from kbpg.secret import Secret
 
 pytestmark = pytest.mark.external
 

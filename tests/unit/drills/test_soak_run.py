@@ -18,6 +18,7 @@ from tests.unit.cli.test_json_document import tables
 from kbpg.__main__ import run_command_line
 from kbpg.capabilities.backup.drills.hooks import HOOKS as BACKUP_HOOKS
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.common.errors import NotConverged, Refused
 from kbpg.credentials.model import generate_password
 from kbpg.drills import undo
 from kbpg.drills.soak.checks import recovery_window_problems
@@ -27,8 +28,7 @@ from kbpg.drills.soak.ledger import format_timestamp
 from kbpg.drills.workloads.catalogue import Selection
 from kbpg.drills.workloads.outcomes import Outcome, Tally
 from kbpg.drills.workloads.runner import Result
-from kbpg.errors import NotConverged, Refused
-from kbpg.hosts.reconnecting import ReconnectingHosts
+from kbpg.engine.transport.reconnecting import ReconnectingHosts
 from kbpg.inventory.load import load
 
 BACKUP = "backup: {repositories: [{type: host}]}\n"
@@ -147,7 +147,7 @@ def cluster(monkeypatch, tmp_path):
         "drills.observer.find_primary": lambda _: "db-1",
         "drills.stalls.await_failover": Mock(),
         "drills.undo._drop_drill_database": lambda *_: setattr(fake, "dropped", True),
-        "backup.drills.hooks.HOOKS": replace(BACKUP_HOOKS, before_soak=lambda cluster: None),
+        "capabilities.backup.drills.hooks.HOOKS": replace(BACKUP_HOOKS, before_soak=lambda cluster: None),
         "drills.soak.runner.recreate_drill_database": Mock(),
         "drills.soak.runner.recreate_drill_table": Mock(),
         "drills.soak.cluster.refuse_user_data": Mock(),

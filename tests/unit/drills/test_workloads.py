@@ -15,8 +15,8 @@ from kbpg.drills.workloads.outcomes import Disconnected, Outcome, RecoveryConfli
 from kbpg.drills.workloads.role_changes import describe_change
 from kbpg.drills.workloads.routes import control_routes, proxy_routes
 from kbpg.drills.workloads.runner import Repeater
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.client_timeouts import KEEPALIVE_OPTIONS
 from kbpg.services.connection_strings import UriKind
 from kbpg.services.patroni import NodeStatus

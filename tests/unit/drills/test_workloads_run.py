@@ -19,7 +19,7 @@ from kbpg.drills import undo
 from kbpg.drills.workload import StoredRow
 from kbpg.drills.workloads.catalogue import Job, Selection
 from kbpg.drills.workloads.outcomes import RecoveryConflict
-from kbpg.hosts.reconnecting import ReconnectingHosts
+from kbpg.engine.transport.reconnecting import ReconnectingHosts
 from kbpg.services.connection_strings import UriKind
 from kbpg.services.machine import Disk
 

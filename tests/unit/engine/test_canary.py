@@ -16,6 +16,7 @@ from tests.fakes.clock import Clock
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import CountingHost, Value, context, hosts, path, put, run, stage, step
 
+from kbpg.common.errors import WriteOutage
 from kbpg.engine import canary
 from kbpg.engine import run as run_module
 from kbpg.engine.canary import Route, WriteCanary
@@ -31,8 +32,7 @@ from kbpg.engine.model import (
     Status,
     Undo,
 )
-from kbpg.errors import WriteOutage
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 
 LONGEST_GAP = 0.3
 

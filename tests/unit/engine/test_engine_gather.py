@@ -18,6 +18,8 @@ from tests.fakes.clock import Clock
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import CountingHost, ValueFact, answer_value, context, hosts, put, run
 
+from kbpg.common.errors import ConnectionLost
+from kbpg.common.secret import Secret
 from kbpg.engine.facts import (
     CallFact,
     Condition,
@@ -32,10 +34,8 @@ from kbpg.engine.facts import (
 )
 from kbpg.engine.gather import gather, make_cluster_runtime
 from kbpg.engine.model import CONTROLLER, Runtime
-from kbpg.errors import ConnectionLost
-from kbpg.hosts.host import Output, Reader
-from kbpg.hosts.sql import Login
-from kbpg.secret import Secret
+from kbpg.engine.transport.host import Output, Reader
+from kbpg.engine.transport.sql import Login
 from kbpg.services.sql_facts import RowsFact
 
 PASSWORD = Secret("a-very-secret-password")
@@ -274,7 +274,7 @@ def test_a_rest_fact_has_its_own_timeout(monkeypatch):
     def echo_timeout(*_, timeout):
         return SimpleNamespace(status=200, body={"answer": timeout})
 
-    monkeypatch.setattr("kbpg.hosts.rest.request", echo_timeout)
+    monkeypatch.setattr("kbpg.engine.transport.rest.request", echo_timeout)
     pages = [Page(8008, "/good"), SlowPage(9187, "/good")]
     knowledge = gathered(hosts(["db-1"]), {"db-1": pages})
     assert [knowledge.get("db-1", page.key) for page in pages] == [(200, 5.0), (200, 20.0)]
@@ -379,7 +379,7 @@ class Cursor:
 @pytest.fixture
 def database(monkeypatch: pytest.MonkeyPatch) -> Database:
     database = Database()
-    monkeypatch.setattr("kbpg.hosts.sql.connect", database.connect)
+    monkeypatch.setattr("kbpg.engine.transport.sql.connect", database.connect)
     return database
 
 

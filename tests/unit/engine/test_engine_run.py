@@ -24,6 +24,7 @@ from tests.fakes.small_cluster import (
     step,
 )
 
+from kbpg.common.errors import CommandFailed, ConnectionLost, HostError, KbpgError, NotConverged, Unreachable
 from kbpg.engine.compare import NullListener, Report, ResourceOutcome
 from kbpg.engine.facts import Fact, Facts, LocalFact, NotKnown
 from kbpg.engine.model import (
@@ -41,8 +42,7 @@ from kbpg.engine.model import (
     Want,
 )
 from kbpg.engine.run import ApplyPhase, Run
-from kbpg.errors import CommandFailed, ConnectionLost, HostError, KbpgError, NotConverged, Unreachable
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 
 
 def statuses(report: Report) -> dict[tuple[str, str], Status]:

@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 
 import kbpg
+from kbpg.common.secret import Secret
 from kbpg.credentials.model import ExtraSecrets
 from kbpg.engine.facts import Fact
-from kbpg.hosts.sql import Login
-from kbpg.secret import Secret
+from kbpg.engine.transport.sql import Login
 from kbpg.services.host_probes import RunProbesFact, StoredProbesFact
 
 HIDDEN = "hunter2"

@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kbpg.common.secret import Secret
+from kbpg.common.version import kbpg_version
 from kbpg.engine import journal as journals
 from kbpg.engine.journal import Journal, Redactor, RunRecord, matching_runs, parse_journal, run_metadata
-from kbpg.secret import Secret
-from kbpg.version import kbpg_version
 
 NAME = "20261128T061003Z-apply-all-12345.jsonl"
 OLD = (

@@ -18,9 +18,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from psycopg import sql
 
+from kbpg.common.errors import KbpgError
+from kbpg.common.secret import Secret
 from kbpg.engine.journal import MAX_ARGUMENT_LENGTH, MAX_JOURNALS, MAX_WATCH_JOURNALS, Journal, Redactor
-from kbpg.errors import KbpgError
-from kbpg.secret import Secret
 
 NASTY = "a'b\"c$d\\e%f@g:h/i ü"
 

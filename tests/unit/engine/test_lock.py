@@ -13,12 +13,12 @@ import pytest
 from tests.fakes.fake_host import FakeBackgroundProcess, FakeHost
 from tests.fakes.waiting import HANG_TIMEOUT, until
 
+from kbpg.common.errors import HostError, LockHeld, Unreachable
 from kbpg.engine import lock
 from kbpg.engine.lock import HostLocks
-from kbpg.errors import HostError, LockHeld, Unreachable
-from kbpg.hosts.command import SshConnection
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.ssh import SshHost
+from kbpg.engine.transport.command import SshConnection
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.ssh import SshHost
 
 
 class Busy(FakeHost):

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from tests.fakes.pki_scenario import Store
 
+from kbpg.common.secret import MASK
 from kbpg.credentials.certificates import key_pem, new_key
 from kbpg.engine.journal import Redactor
-from kbpg.secret import MASK
 
 KEY = key_pem(new_key())
 LINES = KEY.reveal().splitlines()[1:-1]

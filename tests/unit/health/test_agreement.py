@@ -15,17 +15,17 @@ from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.problem import Problem, ProblemKind
 from kbpg.cluster.assessment.verdict import ClusterVerdict
+from kbpg.common.errors import NotConverged
 from kbpg.engine.facts import FactTimeout, LoginRejected
 from kbpg.engine.model import Impact, Runtime
-from kbpg.errors import NotConverged
 from kbpg.health.acceptance.check import CheckOutcome
 from kbpg.health.diagnose import all_checks
 from kbpg.health.status import build_status, status_queries
-from kbpg.resources.rolling import OneNodeAtATime
 from kbpg.services.consensus import consensus_store
 from kbpg.services.haproxy import DirectUsageFact
 from kbpg.services.machine import Disk
 from kbpg.services.patroni import ProbeReport, StreamingReplica
+from kbpg.steps.resources.rolling import OneNodeAtATime
 
 FIRST, SECOND, THIRD = (f"192.0.2.{number}:7000" for number in (1, 2, 3))
 
@@ -163,7 +163,7 @@ def verdicts(scenario, diagnosis):
 @pytest.fixture
 def refused_restarts(clock, monkeypatch):
     monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 60.0)
-    monkeypatch.setattr("kbpg.resources.rolling.await_rewind", lambda runtime, host: None)
+    monkeypatch.setattr("kbpg.steps.resources.rolling.await_rewind", lambda runtime, host: None)
 
     def is_refused(scenario, node):
         facts = scenario.snapshot().facts.for_place(node)

@@ -8,9 +8,9 @@ from typing import Any
 from tests.fakes.health_scenario import Scenario
 from tests.fakes.validation_scenario import subject
 
+from kbpg.cli.report.acceptance import build_topology
 from kbpg.health.acceptance.check import CheckOutcome
 from kbpg.health.acceptance.cluster import check_single_primary
-from kbpg.report.acceptance import build_topology
 
 FORMER = {"db-1": "old-1", "db-2": "old-2"}
 

@@ -12,14 +12,14 @@ import pytest
 from tests.fakes.clock import Clock
 
 from kbpg.cli.session_setup import CONNECT_DEADLINE
+from kbpg.common.errors import ConnectionLost, KbpgError
+from kbpg.common.secret import Secret
 from kbpg.engine.facts import Fact, FactStore, NotKnown
-from kbpg.errors import ConnectionLost, KbpgError
+from kbpg.engine.transport.host import Output, Reader, ShellQuery
+from kbpg.engine.transport.sql import Login
 from kbpg.health import batch
 from kbpg.health.batch import query_hosts
 from kbpg.health.queries import DiskUsage, LogsFact, UsageFact
-from kbpg.hosts.host import Output, Reader, ShellQuery
-from kbpg.hosts.sql import Login
-from kbpg.secret import Secret
 from kbpg.services.docker import ContainersFact
 from kbpg.services.haproxy import HaproxyFact, Server
 from kbpg.services.patroni import NodeFact, NodeStatus

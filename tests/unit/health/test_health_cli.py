@@ -15,15 +15,15 @@ from tests.fakes.health_scenario import CREDENTIALS, INVENTORY, Scenario
 from tests.unit.health.test_health_findings import edited, forgotten_pause, wrong_mode
 
 from kbpg.__main__ import run_command_line
+from kbpg.cli.session import Session, read_context
 from kbpg.cli.session_setup import CONNECT_DEADLINE
+from kbpg.common.errors import Exit
+from kbpg.engine.needs import READ_FOR_DIAGNOSIS, Needs
 from kbpg.engine.options import Options
-from kbpg.errors import Exit
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.settings import NullRecorder
 from kbpg.health.batch import LOG_READ_TIMEOUT
 from kbpg.health.diagnose import Diagnosis, diagnose_cluster
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.settings import NullRecorder
-from kbpg.needs import READ_FOR_DIAGNOSIS, Needs
-from kbpg.session import Session, read_context
 
 Capture = pytest.CaptureFixture[str]
 Show = Callable[[Scenario], None]

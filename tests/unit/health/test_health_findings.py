@@ -21,12 +21,12 @@ from kbpg.capabilities.backup.services.backup_state import BackupStateFact
 from kbpg.capabilities.backup.services.restore_state import COPYING, CUTTING_OVER, Cutover
 from kbpg.capabilities.backup.services.wal_stream import DataLossWindow, SafeFact
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.common.errors import AccessDenied, Exit
 from kbpg.credentials import certificates
 from kbpg.credentials.certificate_store import SubjectAltNames, required_alt_names
 from kbpg.credentials.certificates import CLIENT_USAGE, HOST_USAGES, CertificateRequirements
 from kbpg.credentials.model import generate
 from kbpg.engine.facts import NotKnown
-from kbpg.errors import AccessDenied, Exit
 from kbpg.health import diagnose
 from kbpg.health.check import Check, Observation
 from kbpg.health.checks import etcd
@@ -41,10 +41,6 @@ from kbpg.health.queries import (
     SwappedFact,
     UnknownStatementsFact,
 )
-from kbpg.resources.files import DataDirectory, DataDirectoryFact
-from kbpg.resources.live_restore import DaemonFileFact
-from kbpg.resources.ownership import ServiceFilesOwner
-from kbpg.resources.preflight import ListeningSocket, PortsFact, cluster_record_fact, data_directory_fact
 from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import BACKUP_CONTAINER, DB_EXPORTERS, LABEL_SPEC, STREAM_CONTAINER, ImagesFact
 from kbpg.services.files import FileFact, FileState
@@ -55,6 +51,15 @@ from kbpg.services.postgres import UNLISTED_CONNECTIONS
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.raft import RaftPatchFact
 from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, RESTORE_STATE
+from kbpg.steps.resources.files import DataDirectory, DataDirectoryFact
+from kbpg.steps.resources.live_restore import DaemonFileFact
+from kbpg.steps.resources.ownership import ServiceFilesOwner
+from kbpg.steps.resources.preflight import (
+    ListeningSocket,
+    PortsFact,
+    cluster_record_fact,
+    data_directory_fact,
+)
 from kbpg.steps.s00_credentials import CredentialsFact
 
 Break = Callable[[Scenario], None]

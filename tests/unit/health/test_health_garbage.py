@@ -13,6 +13,7 @@ from tests.fakes.health_scenario import Scenario
 
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.engine.facts import NotKnown
+from kbpg.engine.transport.host import Output
 from kbpg.health import diagnose
 from kbpg.health.check import Check, Observation
 from kbpg.health.diagnose import run_checks
@@ -25,7 +26,6 @@ from kbpg.health.queries import (
     UnknownStatementsFact,
     UsageFact,
 )
-from kbpg.hosts.host import Output
 from kbpg.services.haproxy import HaproxyFact
 
 GARBAGE: tuple[Any, ...] = (

@@ -12,11 +12,11 @@ from tests.fakes.clock import Clock
 from tests.fakes.health_scenario import Scenario
 
 from kbpg.engine.facts import NotKnown
+from kbpg.engine.transport.host import Output, Reader, ShellQuery
 from kbpg.health.batch import LOG_READ_TIMEOUT, QUERY_TIMEOUT
 from kbpg.health.diagnose import Diagnosis, diagnose_cluster, run_checks, run_checks_with_logs
 from kbpg.health.queries import LogsFact
 from kbpg.health.snapshot import Snapshot
-from kbpg.hosts.host import Output, Reader, ShellQuery
 
 CHECKPOINT = "PANIC:  could not locate a valid checkpoint record"
 

@@ -18,10 +18,12 @@ from tests.unit.report.test_report import Page
 from tests.unit.services.test_passwords_in_use import HOSTS, PROGRAM, four, parse_inventory
 
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.cli.report.acceptance import block, cell, code, render_html, render_junit, render_markdown
+from kbpg.common.errors import CredentialsError
+from kbpg.common.secret import Secret
 from kbpg.credentials.file import complete_credentials, parse, render
 from kbpg.engine.journal import parse_journal as read_journal
-from kbpg.errors import CredentialsError
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.operations.credential_recovery import RecoveredSecrets, why_not_recover
 from kbpg.operations.password_adoption import (
     HostPasswords,
@@ -29,8 +31,6 @@ from kbpg.operations.password_adoption import (
     read_passwords_from_hosts,
     with_adopted_passwords,
 )
-from kbpg.report.acceptance import block, cell, code, render_html, render_junit, render_markdown
-from kbpg.secret import Secret
 from kbpg.services.running_config import PoolerInUseFact
 
 FREE = (

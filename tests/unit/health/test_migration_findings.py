@@ -8,7 +8,6 @@ from tests.fakes.health_scenario import Scenario
 
 from kbpg.cluster.assessment.host_promises import Service
 from kbpg.health.finding import Severity
-from kbpg.resources.preflight import ListeningSocket, ports_fact
 from kbpg.services.consensus_record import ConsensusRecord, with_store
 from kbpg.services.docker import LABEL_INPUTS, LABEL_SPEC, ContainersFact, Image, ImagesFact
 from kbpg.services.files import FileFact, FileState
@@ -18,6 +17,7 @@ from kbpg.services.raft import RaftPatchFact
 from kbpg.services.state_file import CONSENSUS_STATE
 from kbpg.services.templates import templates_directory
 from kbpg.steps.images import patroni_image
+from kbpg.steps.resources.preflight import ListeningSocket, ports_fact
 from kbpg.steps.s01_prepare import host_requirements
 
 RESERVED = runpy.run_path(str(templates_directory() / "consensus/bridge.py"))["RESERVED"]

@@ -16,19 +16,19 @@ from kbpg.cluster.assessment.verdict import ClusterVerdict, assess
 from kbpg.cluster.assessment.verifications import summarize_promises
 from kbpg.cluster.assessment.write_promise import WritableSessionFact, WriteObstaclesFact, pooled_sessions
 from kbpg.cluster.disruption import require_node_returns, require_remaining_nodes_connect
+from kbpg.common.errors import Refused
 from kbpg.engine.facts import ConnectTimeout, LoginRejected, NotKnown
 from kbpg.engine.model import Impact, Runtime
-from kbpg.errors import Refused
+from kbpg.engine.transport.host import Output
 from kbpg.health.check import Check, Observation
 from kbpg.health.checks.promises import CHECKS
 from kbpg.health.diagnose import run_checks
 from kbpg.health.finding import Severity
 from kbpg.health.promise_queries import MAX_OTHER_DATABASES, diagnosis_probes, status_probes
-from kbpg.hosts.host import Output
 from kbpg.on_host.backup.verdict import BACKUPS, LAST_SEGMENT, Verdict
-from kbpg.resources.patroni import DynamicConfig
-from kbpg.resources.rolling import OneNodeAtATime, RestartOrder
 from kbpg.services.host_probes import ProbeResult, ProbesFact, StoredProbesFact
+from kbpg.steps.resources.patroni import DynamicConfig
+from kbpg.steps.resources.rolling import OneNodeAtATime, RestartOrder
 
 NODE = ProbesFact("patroni")
 

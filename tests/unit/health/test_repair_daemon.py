@@ -7,10 +7,10 @@ from collections.abc import Sequence
 import pytest
 from tests.fakes.fake_host import FakeHost
 
-from kbpg.errors import NotConverged, Refused
+from kbpg.common.errors import NotConverged, Refused
+from kbpg.engine.transport.host import Output
 from kbpg.health import repair
 from kbpg.health.repair import start_docker
-from kbpg.hosts.host import Output
 
 NO, YES = Output(1, "", ""), Output(0, "", "")
 

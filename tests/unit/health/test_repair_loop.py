@@ -6,8 +6,8 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
+from kbpg.common.errors import HostError, Refused
 from kbpg.engine.model import CLUSTER
-from kbpg.errors import HostError, Refused
 from kbpg.health.check import HOST_FAULT
 from kbpg.health.diagnose import Diagnosis
 from kbpg.health.finding import Action, Finding, Repair, Severity

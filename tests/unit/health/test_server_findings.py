@@ -5,11 +5,11 @@ import subprocess
 import pytest
 from tests.fakes.health_scenario import Scenario
 
+from kbpg.engine.transport.host import Output
 from kbpg.health.queries import OutdatedPgbouncerFact
-from kbpg.hosts.host import Output
-from kbpg.resources.firewall import LoadedRules, RulesFact
 from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact
 from kbpg.services.volumes import MissingVolumesFact
+from kbpg.steps.resources.firewall import LoadedRules, RulesFact
 from kbpg.steps.s01_prepare import host_requirements
 
 

@@ -18,20 +18,20 @@ from tests.fakes.health_scenario import Scenario
 
 from kbpg.cluster.assessment.verdict import ClusterVerdict
 from kbpg.cluster.assessment.write_promise import WritableSessionFact
+from kbpg.common.errors import Exit, LoginTimeout, Unreachable
+from kbpg.common.secret import Secret
 from kbpg.engine.facts import CallFact, ConnectTimeout, Facts, FactStore, FactTimeout, NotChecked, NotKnown
 from kbpg.engine.gather import gather
-from kbpg.errors import Exit, LoginTimeout, Unreachable
+from kbpg.engine.transport.connect import _log_in_or_retry
+from kbpg.engine.transport.host import Output, Reader
+from kbpg.engine.transport.sql import Login, is_timeout
 from kbpg.health.batch import QUERY_TIMEOUT, _overdue_queries, query_hosts
 from kbpg.health.finding import Severity
 from kbpg.health.port_timeouts import confirm_connect_timeouts
 from kbpg.health.query_threads import _QueryThread
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE, Slowness, SlownessFact, find_slow_hosts
 from kbpg.health.status import build_status, status_queries
-from kbpg.hosts.connect import _log_in_or_retry
-from kbpg.hosts.host import Output, Reader
-from kbpg.hosts.sql import Login, is_timeout
 from kbpg.inventory.hosts import Ssh
-from kbpg.secret import Secret
 from kbpg.services.connectivity import ConnectivityFact
 from kbpg.services.etcd import EtcdFact
 from kbpg.services.files import NOT_FOUND_STATUS, FileFact
@@ -150,7 +150,9 @@ def test_a_query_through_the_virtual_ip_address_may_wait_for_a_slow_server_login
             raise OSError("disconnected")
 
     connection = SimpleNamespace(fileno=client.fileno, execute=execute)
-    monkeypatch.setattr("kbpg.hosts.sql.connect_via_local_port", lambda *_, **__: nullcontext(connection))
+    monkeypatch.setattr(
+        "kbpg.engine.transport.sql.connect_via_local_port", lambda *_, **__: nullcontext(connection)
+    )
     reader = SimpleNamespace(min_timeout=0, forward_port=lambda port, address: nullcontext(port))
     with client, server:
         assert ClientQueryFact("127.0.0.1", Login("app", Secret("password"), "app", 6432)).fetch(reader) == ""
@@ -215,7 +217,7 @@ def test_a_connection_that_patroni_closes_late_is_a_timeout(monkeypatch, clock: 
         clock.sleep(seconds)
         raise ConnectionResetError
 
-    monkeypatch.setattr("kbpg.hosts.rest.request", request)
+    monkeypatch.setattr("kbpg.engine.transport.rest.request", request)
     store, fact = FactStore(), NodeFact(8008)
     gather({"db-1": Host("db-1")}, store, {"db-1": [fact]})
     assert type(Facts(store, "db-1").get_error(fact, "db-1")) is kind

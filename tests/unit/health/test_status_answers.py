@@ -12,13 +12,13 @@ from tests.fakes.small_cluster import context
 from kbpg.cluster.assessment.queries import PortFact, PostgresStatus, ReplicationConnection
 from kbpg.cluster.assessment.rules import saturated_pools
 from kbpg.cluster.assessment.state import PoolStatus
+from kbpg.common.errors import Unreachable
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore, FactTimeout, LoginRejected, NotKnown
 from kbpg.engine.model import CLUSTER
-from kbpg.errors import Unreachable
+from kbpg.engine.transport.host import Reader
 from kbpg.health import status
 from kbpg.health.status import ClusterStatus, build_status, status_queries
-from kbpg.hosts.host import Reader
 from kbpg.services.haproxy import Server
 from kbpg.services.patroni import Member, NodeStatus, StreamingReplica
 from kbpg.services.pgbouncer import PgBouncerStatus

@@ -12,9 +12,9 @@ import pytest
 from tests.fakes.health_scenario import Scenario
 from tests.fakes.validation_scenario import CONFIG, READ, found, pretended, results, scenario, subject
 
+from kbpg.common.errors import Exit, HostError, Unreachable
 from kbpg.credentials.model import generate
 from kbpg.engine.facts import NotKnown
-from kbpg.errors import Exit, HostError, Unreachable
 from kbpg.health.acceptance.attempts import AttemptFailed
 from kbpg.health.acceptance.check import (
     NO_REPLICA,

@@ -8,7 +8,7 @@ import pytest
 from tests.fakes.clock import Clock
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.errors import Unreachable
+from kbpg.common.errors import Unreachable
 from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
 
 

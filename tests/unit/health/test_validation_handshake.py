@@ -11,9 +11,9 @@ from collections.abc import Iterator
 import pytest
 from tests.fakes.waiting import HANG_TIMEOUT
 
+from kbpg.engine.transport.controller import LocalHost
 from kbpg.health.acceptance.access import DUMMY_PASSWORD, probe_auth_method
 from kbpg.health.acceptance.attempts import AttemptFailed
-from kbpg.hosts.controller import LocalHost
 
 
 class Near(LocalHost):

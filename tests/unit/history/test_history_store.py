@@ -10,7 +10,7 @@ from tests.fakes.history_hosts import new_host, read  # noqa: F401 (a fixture)
 
 from kbpg.capabilities.history import soak as hooks
 from kbpg.capabilities.history.reader import HistoryUnavailable
-from kbpg.errors import KbpgError
+from kbpg.common.errors import KbpgError
 from kbpg.on_host.history import retention, store
 from kbpg.on_host.history.messages import StatementFilter
 from kbpg.on_host.history.minute import Counters, Minute, Wait

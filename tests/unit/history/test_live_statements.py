@@ -10,8 +10,8 @@ from kbpg.capabilities.history import statements
 from kbpg.capabilities.history.own_statements import is_internal
 from kbpg.capabilities.history.statements import find_live_statement, read_live_statements
 from kbpg.engine.canary import TEST_WRITE_SQL
-from kbpg.hosts.sql import PING
-from kbpg.resources.databases import VECTOR_DISTANCE_QUERY
+from kbpg.engine.transport.sql import PING
+from kbpg.steps.resources.databases import VECTOR_DISTANCE_QUERY
 
 pytestmark = pytest.mark.external
 

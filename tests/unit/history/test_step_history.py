@@ -10,10 +10,10 @@ from tests.fakes.health_scenario import INVENTORY, Scenario
 from kbpg.capabilities.history import s09_history
 from kbpg.capabilities.history.collector import CollectorStatusFact, collector_settings
 from kbpg.capabilities.history.status import STATUS
-from kbpg.hosts.host import Output
+from kbpg.common.secret import Secret
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.types import METRICS_ROLE
 from kbpg.on_host.history.settings import RecorderStatus
-from kbpg.secret import Secret
 from kbpg.services.docker import HISTORY_CONTAINER
 from kbpg.services.postgres import max_connections
 from kbpg.steps.rotation import OTHER_SERVICES_STEP, certificate_steps

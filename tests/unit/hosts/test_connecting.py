@@ -15,8 +15,8 @@ from tests.unit.session.test_session import write_inventory
 
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.engine.options import Options
-from kbpg.hosts.connect import connect_all
-from kbpg.hosts.settings import NullRecorder
+from kbpg.engine.transport.connect import connect_all
+from kbpg.engine.transport.settings import NullRecorder
 from kbpg.inventory.load import load
 
 NAMES = ("db-1", "db-2", "db-3", "proxy-1")
@@ -103,7 +103,7 @@ def test_connections_are_closed_if_the_connected_callback_fails(
         if getattr(host, "name", "") == "db-2":
             raise RuntimeError("can't start new thread")
 
-    monkeypatch.setattr("kbpg.hosts.ssh.connect", lambda name, *_, **__: Connected(name))
+    monkeypatch.setattr("kbpg.engine.transport.ssh.connect", lambda name, *_, **__: Connected(name))
     with ExitStack() as stack, pytest.raises(RuntimeError, match="new thread"):
         connect_all(load(options.inventory_path), options, NullRecorder(), None, stack, connected=cannot)
     assert sorted(closed) == sorted(NAMES)

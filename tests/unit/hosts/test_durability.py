@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.hosts.durability import with_directory_sync
-from kbpg.hosts.host import atomic_write_command
-from kbpg.lab.images import ensure_base_images
-from kbpg.lab.profiles import TESTING, ensure_host_image
+from kbpg.drills.lab.images import ensure_base_images
+from kbpg.drills.lab.profiles import TESTING, ensure_host_image
+from kbpg.engine.transport.durability import with_directory_sync
+from kbpg.engine.transport.host import atomic_write_command
 
 
 @pytest.mark.external

@@ -25,26 +25,26 @@ from tests.fakes import hostile, small_cluster
 from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.cluster.replicas import RoomFact
+from kbpg.common.secret import Secret
 from kbpg.credentials import file
 from kbpg.engine import lock
 from kbpg.engine.facts import ShellFact
 from kbpg.engine.model import CLUSTER
+from kbpg.engine.transport.command import Sudo, command_line_with_markers, wrap_with_timeout
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.host import quote_ssh_option_path
 from kbpg.health.checks import postgres, replication
 from kbpg.health.queries import LogsFact, UsageFact
 from kbpg.health.snapshot import Snapshot
-from kbpg.hosts.command import Sudo, command_line_with_markers, wrap_with_timeout
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import quote_ssh_option_path
 from kbpg.operations import attach, uninstall
 from kbpg.operations.config import LibrariesFact, TrialFact
-from kbpg.resources.files import DataDirectoryFact, DirectoryFact, ListingFact
-from kbpg.resources.system import SysctlFact
-from kbpg.secret import Secret
 from kbpg.services.alter_system import quote_parameter_name
 from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import ContainersFact, ImagesFact
 from kbpg.services.files import FileFact
 from kbpg.services.machine import DiskFact, DiskSizeFact
+from kbpg.steps.resources.files import DataDirectoryFact, DirectoryFact, ListingFact
+from kbpg.steps.resources.system import SysctlFact
 
 pytestmark = pytest.mark.external
 

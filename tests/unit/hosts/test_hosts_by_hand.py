@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from tests.unit.hosts.test_hosts_config import Settings, config, home
 
-from kbpg.hosts.host import format_ssh_command
+from kbpg.engine.transport.host import format_ssh_command
 
 __all__ = ["home"]
 

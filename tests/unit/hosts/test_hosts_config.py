@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from kbpg.errors import Unreachable
-from kbpg.hosts import ssh_config
-from kbpg.hosts.settings import resolve_jump_host, resolve_jump_hosts, resolve_ssh_target
-from kbpg.local import current_username
+from kbpg.common.errors import Unreachable
+from kbpg.common.local import current_username
+from kbpg.engine.transport import ssh_config
+from kbpg.engine.transport.settings import resolve_jump_host, resolve_jump_hosts, resolve_ssh_target
 
 
 @dataclass(frozen=True)
@@ -123,7 +123,7 @@ def test_negated_host_pattern_also_excludes_the_address(home: Path) -> None:
 def test_user_defaults_to_root(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ssh_config, "find_ssh_executable", lambda: None)
     for module in ("settings", "ssh_config"):
-        monkeypatch.setattr(f"kbpg.hosts.{module}.current_username", lambda: "ann")
+        monkeypatch.setattr(f"kbpg.engine.transport.{module}.current_username", lambda: "ann")
     config(home, "Host db-1\n User ann\nHost db-2\n ProxyJump gate\n")
     assert resolve_ssh_target("db-1", "127.0.0.5", Settings()).user == "ann"
     target = resolve_ssh_target("db-2", "127.0.0.6", Settings())

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kbpg.errors import HostKeyError
-from kbpg.hosts.known_hosts import HostKey, known_keys, verify_host_key
+from kbpg.common.errors import HostKeyError
+from kbpg.engine.transport.known_hosts import HostKey, known_keys, verify_host_key
 
 KEY = HostKey("ssh-ed25519", b"the wire form of a key")
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from tests.unit.hosts.test_hosts_config import Settings
 
-from kbpg.errors import Unreachable
-from kbpg.hosts import ssh_config
-from kbpg.hosts.settings import resolve_ssh_target
+from kbpg.common.errors import Unreachable
+from kbpg.engine.transport import ssh_config
+from kbpg.engine.transport.settings import resolve_ssh_target
 
 pytestmark = pytest.mark.external
 

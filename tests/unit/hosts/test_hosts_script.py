@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from tests.fakes.shell_answers import answers_of
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.hosts.host import CombinedQueries, ScriptOutput, compose_script
+from kbpg.engine.transport.host import CombinedQueries, ScriptOutput, compose_script
 
 
 @dataclass(frozen=True)

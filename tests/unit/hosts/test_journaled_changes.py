@@ -16,15 +16,15 @@ from tests.fakes.small_cluster import context
 from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.cluster.patroni_change import wake_patroni
+from kbpg.common.errors import LockLost
+from kbpg.common.secret import Secret
 from kbpg.credentials import scram
 from kbpg.engine.journal import Journal, Redactor
 from kbpg.engine.model import RecordingWriter
-from kbpg.errors import LockLost
-from kbpg.hosts import rest, sql
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import Writer, journaled_change
+from kbpg.engine.transport import rest, sql
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.host import Writer, journaled_change
 from kbpg.inventory.pooler_processes import PoolerProcess
-from kbpg.secret import Secret
 from kbpg.services import pgbouncer, raft
 
 

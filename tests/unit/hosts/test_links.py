@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from tests.fakes.waiting import HANG_TIMEOUT, until
 
-from kbpg.errors import CommandFailed, ConnectionLost, HostError, Unreachable
-from kbpg.hosts import reconnecting as module
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.reconnecting import ReconnectingHosts
+from kbpg.common.errors import CommandFailed, ConnectionLost, HostError, Unreachable
+from kbpg.engine.transport import reconnecting as module
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.reconnecting import ReconnectingHosts
 
 
 class Host(LocalHost):

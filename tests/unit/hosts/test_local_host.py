@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 from tests.fakes.waiting import HANG_TIMEOUT, until
 
-from kbpg.errors import CommandFailed, CommandTimeout, HostError
-from kbpg.hosts.controller import LocalHost
+from kbpg.common.errors import CommandFailed, CommandTimeout, HostError
+from kbpg.engine.transport.controller import LocalHost
 
 pytestmark = pytest.mark.external
 
@@ -208,7 +208,7 @@ def test_open_tcp_accepts_only_loopback_addresses() -> None:
 def test_an_abandoned_stream_does_not_keep_kbpg_from_exiting():
     """As when the only host that receives an image is lost."""
     program = """
-from kbpg.hosts.controller import LocalHost
+from kbpg.engine.transport.controller import LocalHost
 chunks = LocalHost().stream(["yes"], timeout=600)
 next(chunks)
 """

@@ -10,13 +10,13 @@ import psycopg
 import pytest
 from psycopg.sql import SQL
 
+from kbpg.common.errors import HostError
+from kbpg.common.secret import Secret, mask_sql_passwords
 from kbpg.credentials import scram
 from kbpg.engine.journal import Redactor
-from kbpg.errors import HostError
-from kbpg.hosts import sql
-from kbpg.hosts.host import Reader
-from kbpg.hosts.sql import Login
-from kbpg.secret import Secret, mask_sql_passwords
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.host import Reader
+from kbpg.engine.transport.sql import Login
 
 LOGIN = Login("kb_admin", Secret("secret"), 5432, "postgres", former=Secret("of before"))
 VERIFIER = scram.make_verifier(Secret("wonderful"))

@@ -15,15 +15,15 @@ from tests.fakes.pki_scenario import Store
 from tests.fakes.small_cluster import context
 from tests.unit.hosts.test_rest_plaintext import Listener
 
+from kbpg.common.errors import HostError
 from kbpg.credentials.certificate_store import LeafCertificate, Pki
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError
-from kbpg.hosts import rest
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import Output, Writer
-from kbpg.hosts.trust import TlsState, Trust
+from kbpg.engine.transport import rest
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.host import Output, Writer
+from kbpg.engine.transport.trust import TlsState, Trust
 from kbpg.services.docker import signal_container_command
 from kbpg.steps import node
 

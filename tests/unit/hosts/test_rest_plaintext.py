@@ -19,14 +19,14 @@ from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cluster.patroni_change import NO_TLS_HINT, request_patroni_change
+from kbpg.common.errors import HostError
 from kbpg.credentials.certificate_store import certificate_file_name, key_file_name
 from kbpg.engine.context import Context
 from kbpg.engine.facts import FactStore
-from kbpg.errors import HostError
-from kbpg.hosts import rest
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import Output
-from kbpg.hosts.trust import Mode, Trust
+from kbpg.engine.transport import rest
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.host import Output
+from kbpg.engine.transport.trust import Mode, Trust
 from kbpg.inventory.load import parse
 from kbpg.operations import password_verification
 from kbpg.services.tls_change import TlsFact, is_tls_mode_changing

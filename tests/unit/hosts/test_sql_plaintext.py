@@ -13,10 +13,10 @@ import psycopg
 import pytest
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.hosts import sql
-from kbpg.hosts.host import Reader
-from kbpg.hosts.sql import Login
-from kbpg.secret import Secret
+from kbpg.common.secret import Secret
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.host import Reader
+from kbpg.engine.transport.sql import Login
 
 PASSWORD = "not-for-everybody"
 WAYS_IN = {"cleartext": 3, "anybody": 0}

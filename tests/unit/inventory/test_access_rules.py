@@ -10,12 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.fakes.small_cluster import context
 
+from kbpg.common.errors import InventoryError
 from kbpg.credentials.certificates import pki_for_inventory
-from kbpg.errors import InventoryError
 from kbpg.inventory.hba import parse_record
 from kbpg.operations.access import accepts_password_on_proxy, explain
-from kbpg.resources.access import describe_limits
 from kbpg.steps.node import render_patroni_config
+from kbpg.steps.resources.access import describe_limits
 
 LDAP = 'ldap: {servers: [dir.test], user_dn: "uid={role},dc=test", ca_file: ca.crt}'
 NETWORK, INSIDE, OUTSIDE = "198.51.100.0/24", "198.51.100.7", "203.0.113.7"

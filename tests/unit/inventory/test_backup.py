@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kbpg.errors import InventoryError
+from kbpg.common.errors import InventoryError
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import Inventory
 

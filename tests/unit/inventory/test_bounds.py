@@ -5,7 +5,12 @@ from __future__ import annotations
 import pytest
 from tests.fakes.small_cluster import context, knowing
 
-from kbpg.resources.patroni import HOT_STANDBY_LIMITS, LimitChanges, PrimarySettings, compare_standby_limits
+from kbpg.steps.resources.patroni import (
+    HOT_STANDBY_LIMITS,
+    LimitChanges,
+    PrimarySettings,
+    compare_standby_limits,
+)
 
 
 @pytest.mark.parametrize("name", HOT_STANDBY_LIMITS)

@@ -3,7 +3,7 @@
 import pytest
 from tests.fakes.small_cluster import context
 
-from kbpg.errors import InventoryError
+from kbpg.common.errors import InventoryError
 from kbpg.inventory.extensions import extension_packages
 from kbpg.services.postgres import GB, compute_parameters
 from kbpg.steps.images import patroni_image

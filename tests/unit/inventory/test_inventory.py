@@ -11,7 +11,7 @@ import pytest
 from pydantic import ValidationError
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.errors import Exit, InventoryError, UsageError
+from kbpg.common.errors import Exit, InventoryError, UsageError
 from kbpg.inventory.document import format_exact_size, split_jump_host, version_tuple
 from kbpg.inventory.load import load, parse
 from kbpg.inventory.model import Inventory
@@ -247,7 +247,7 @@ def test_an_unreadable_file(tmp_path: Path) -> None:
     )
     # Import the packages while they are readable; only the file is opened as another user.
     prelude = (
-        "from kbpg.errors import InventoryError\nfrom kbpg.inventory.load import load\n"
+        "from kbpg.common.errors import InventoryError\nfrom kbpg.inventory.load import load\n"
         "def problems(p):\n    try: load(p)\n    except InventoryError as e: return e.problems\n    return ['read']\n"
     )
     tmp_path.chmod(0o755)

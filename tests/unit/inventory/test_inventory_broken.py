@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.errors import Exit, InventoryError
+from kbpg.common.errors import Exit, InventoryError
 from kbpg.inventory.load import load
 
 FOLDER = Path(__file__).with_name("broken")

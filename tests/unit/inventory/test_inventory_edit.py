@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.errors import UsageError
+from kbpg.common.errors import UsageError
 from kbpg.inventory import document
 from kbpg.inventory.edit import append_list_entry, remove_key, set_value, to_yaml_scalar
 from kbpg.inventory.load import parse

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kbpg.errors import InventoryError
+from kbpg.common.errors import InventoryError
 from kbpg.inventory.document import MAX_BYTES, MAX_NODES
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import Inventory

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from tests.fakes.small_cluster import HOSTS
 
-from kbpg.errors import InventoryError
+from kbpg.common.errors import InventoryError
 from kbpg.inventory.load import parse
 from kbpg.inventory.reference import json_schema
 from kbpg.inventory.services import DEFAULT_MODE

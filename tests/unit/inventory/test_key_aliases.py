@@ -9,7 +9,7 @@ from tests.fakes.small_cluster import HOSTS, context
 
 from kbpg.capabilities.backup.services.pgbackrest import AGENT_SETTINGS_FILE, render_backup_files
 from kbpg.capabilities.monitoring.prometheus import render_prometheus_files
-from kbpg.errors import InventoryError
+from kbpg.common.errors import InventoryError
 from kbpg.inventory.load import parse
 from kbpg.inventory.reference import json_schema
 

@@ -3,10 +3,10 @@
 import pytest
 import yaml
 
+from kbpg.common.errors import InventoryError
 from kbpg.credentials.certificate_store import required_alt_names
-from kbpg.errors import InventoryError
 from kbpg.inventory.load import parse
-from kbpg.resources.firewall import VRRP, port_rules
+from kbpg.steps.resources.firewall import VRRP, port_rules
 
 
 def hosts(*numbers):

@@ -3,7 +3,7 @@
 import pytest
 from tests.fakes.small_cluster import context
 
-from kbpg.errors import InventoryError
+from kbpg.common.errors import InventoryError
 from kbpg.inventory.types import Section, field_choices
 
 

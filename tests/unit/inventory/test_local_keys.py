@@ -4,11 +4,11 @@ import inspect
 from pathlib import Path
 from typing import Any, get_args, get_type_hints
 
+from kbpg.cluster.records.snapshot import COMMAND_KEYS
 from kbpg.inventory.load import is_local_path, model_at
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.services import LocalCommand
 from kbpg.inventory.types import LocalPath, Section
-from kbpg.records.snapshot import COMMAND_KEYS
 
 NOT_LOCAL = """
 cluster.name cluster.namespace cluster.database cluster.superuser cluster.app_user cluster.base_dir

@@ -5,7 +5,7 @@ from datetime import datetime, timedelta
 import pytest
 from tests.fakes.pki_scenario import inventory
 
-from kbpg.errors import InventoryError
+from kbpg.common.errors import InventoryError
 from kbpg.inventory.site_rules import find_mismatches
 
 

@@ -9,8 +9,8 @@ from tests.unit.inventory.test_layouts import hosts
 from tests.unit.services.test_membership import unlisted_hosts
 
 from kbpg.capabilities.monitoring.alerts import DELAYED_REPLICA_EXCEPTIONS, alert_rules
+from kbpg.common.errors import InventoryError, Refused
 from kbpg.engine.context import SiblingCluster
-from kbpg.errors import InventoryError, Refused
 from kbpg.inventory.load import parse
 from kbpg.inventory.zones import zone_risks
 from kbpg.operations.host_removal import HostToRemove, with_hosts_to_remove

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kbpg.errors import InventoryError
+from kbpg.common.errors import InventoryError
 from kbpg.inventory.load import parse
 from kbpg.inventory.patches import needed_patches
 from kbpg.inventory.template import Answers, NamedAddress, render_inventory, template_path

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kbpg.errors import InventoryError
-from kbpg.hosts.trust import TlsState
+from kbpg.common.errors import InventoryError
+from kbpg.engine.transport.trust import TlsState
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import PRESETS, Inventory
 from kbpg.inventory.prediction import predict_recovery_times

@@ -3,7 +3,7 @@
 import pytest
 from tests.fakes.two_sites import write_inventories
 
-from kbpg.errors import InventoryError, UsageError
+from kbpg.common.errors import InventoryError, UsageError
 from kbpg.inventory.edit import parse_assignments, prepare_settings_edit
 from kbpg.inventory.load import load
 from kbpg.inventory.site_rules import describe_differences

@@ -6,9 +6,9 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kbpg.cluster.records.snapshot import take_snapshot
 from kbpg.inventory.document import parse_yaml
 from kbpg.inventory.template import template_path
-from kbpg.records.snapshot import take_snapshot
 
 
 def fingerprint(value):

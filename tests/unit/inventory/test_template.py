@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.errors import UsageError
+from kbpg.common.errors import UsageError
 from kbpg.inventory.load import load, parse
 from kbpg.inventory.template import (
     Answers,

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from tests.fakes.small_cluster import context
 
 from kbpg.drills.workload import ClientMix
-from kbpg.hosts.trust import TlsState
+from kbpg.engine.transport.trust import TlsState
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory, OwnDatabase
 from kbpg.services import patroni as dynamic

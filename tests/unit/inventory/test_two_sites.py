@@ -3,14 +3,14 @@
 import pytest
 from tests.fakes.two_sites import write_inventories
 
-from kbpg.errors import InventoryError
-from kbpg.hosts.trust import TlsState
+from kbpg.common.errors import InventoryError
+from kbpg.engine.transport.trust import TlsState
 from kbpg.inventory.load import load, parse
-from kbpg.resources.firewall import port_rules
-from kbpg.resources.new_servers import add_new_hosts
 from kbpg.services.postgres import max_connections
 from kbpg.services.standby_site import first_site_config
 from kbpg.services.templates import render
+from kbpg.steps.resources.firewall import port_rules
+from kbpg.steps.resources.new_servers import add_new_hosts
 
 
 @pytest.mark.parametrize(

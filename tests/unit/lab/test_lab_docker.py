@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from kbpg.errors import Refused
-from kbpg.lab.docker import (
+from kbpg.common.errors import Refused
+from kbpg.drills.lab.docker import (
     DockerError,
     assign_host_addresses,
     build_arguments,

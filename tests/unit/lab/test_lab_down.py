@@ -2,8 +2,8 @@
 
 import pytest
 
-from kbpg.lab import lab
-from kbpg.lab.docker import DockerError
+from kbpg.drills.lab import lab
+from kbpg.drills.lab.docker import DockerError
 
 
 @pytest.fixture

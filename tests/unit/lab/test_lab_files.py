@@ -9,13 +9,9 @@ import paramiko
 import pytest
 import yaml
 
-from kbpg.inventory import template
-from kbpg.inventory.consensus import NewConsensus
-from kbpg.inventory.load import load, parse
-from kbpg.inventory.template import Answers, NamedAddress
-from kbpg.lab.docker import assign_host_addresses
-from kbpg.lab.images import BuildSettings
-from kbpg.lab.lab import (
+from kbpg.drills.lab.docker import assign_host_addresses
+from kbpg.drills.lab.images import BuildSettings
+from kbpg.drills.lab.lab import (
     ensure_ssh_key,
     remove_inventory_and_credentials,
     render_inventory,
@@ -23,6 +19,10 @@ from kbpg.lab.lab import (
     ssh_arguments,
     write_file_atomically,
 )
+from kbpg.inventory import template
+from kbpg.inventory.consensus import NewConsensus
+from kbpg.inventory.load import load, parse
+from kbpg.inventory.template import Answers, NamedAddress
 
 HOSTS = assign_host_addresses(IPv4Network("172.29.77.0/24"), ["spare-01"])
 PLAIN = BuildSettings()

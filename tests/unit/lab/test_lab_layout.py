@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.errors import UsageError
-from kbpg.lab.docker import (
+from kbpg.common.errors import UsageError
+from kbpg.drills.lab.docker import (
     DEFAULT_SUBNETS,
     FORBIDDEN_SUBNET,
     assign_host_addresses,

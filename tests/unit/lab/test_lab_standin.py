@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.errors import KbpgError
-from kbpg.lab import images
-from kbpg.lab.images import DEBIAN, PGVECTOR, STAND_IN_BUILDERS
-from kbpg.lab.standin import (
+from kbpg.common.errors import KbpgError
+from kbpg.drills.lab import images
+from kbpg.drills.lab.images import DEBIAN, PGVECTOR, STAND_IN_BUILDERS
+from kbpg.drills.lab.standin import (
     lab_templates_directory,
     mmdebstrap_arguments,
     run_command,
@@ -18,7 +18,7 @@ from kbpg.lab.standin import (
     stand_in_labels,
     write_extra_ca_certificates,
 )
-from kbpg.lab.standin_postgresql import PG16_14, RECIPE_LABEL, copy_postgresql
+from kbpg.drills.lab.standin_postgresql import PG16_14, RECIPE_LABEL, copy_postgresql
 
 ONE = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
 TWO = "-----BEGIN CERTIFICATE-----\nBBBB\n-----END CERTIFICATE-----\n"

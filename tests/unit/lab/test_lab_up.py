@@ -5,12 +5,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from kbpg.errors import UsageError
+from kbpg.common.errors import UsageError
+from kbpg.drills.lab import lab
+from kbpg.drills.lab.images import BuildSettings
+from kbpg.drills.lab.profiles import STABLE, TESTING
 from kbpg.inventory.consensus import NewConsensus
 from kbpg.inventory.load import load
-from kbpg.lab import lab
-from kbpg.lab.images import BuildSettings
-from kbpg.lab.profiles import STABLE, TESTING
 
 SUBNET = IPv4Network("172.29.77.0/24")
 

@@ -16,14 +16,14 @@ from cryptography.hazmat.primitives.serialization import (
     PublicFormat,
 )
 
+from kbpg.common.errors import CredentialsError, InventoryError, UsageError
+from kbpg.common.local import EncodingError, decode_text
 from kbpg.credentials import file as credentials
 from kbpg.credentials.model import generate
-from kbpg.errors import CredentialsError, InventoryError, UsageError
-from kbpg.hosts.login import load_private_key
+from kbpg.engine.transport.login import load_private_key
 from kbpg.inventory.edit import parse_assignments, prepare_settings_edit
 from kbpg.inventory.load import load, parse
 from kbpg.inventory.model import Inventory
-from kbpg.local import EncodingError, decode_text
 from kbpg.steps.images import read_build_ca_bundle
 
 INVENTORY = """\

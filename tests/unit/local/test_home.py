@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.hosts.settings import resolve_ssh_target
+from kbpg.common.local import current_username, expand_tilde, home_directory
+from kbpg.engine.transport.settings import resolve_ssh_target
 from kbpg.inventory.hosts import Ssh
-from kbpg.local import current_username, expand_tilde, home_directory
 
 SILENT = Ssh(None, None, None, None, None, None, 5.0, True)
 NAMES = ("LOGNAME", "USER", "LNAME", "USERNAME")

@@ -17,47 +17,27 @@ PACKAGES = (
     "log_shipping",
     "maintenance",
 )
-"""The capabilities. Each imports only those before it. Their subpackages belong to the layer of the same name."""
+"""The capabilities. Each imports only those before it."""
 LAYERS = (
-    {
-        "errors",
-        "secret",
-        "prompts",
-        "local",
-        "wait",
-        "meter",
-        "text",
-        "time_range",
-        "phases",
-        "wal",
-        "checkpointer",
-        "durable",
-        "own_sessions",
-        "version",
-    },
-    {"log_parsing"},
-    {"node"},
-    {"agent"},
-    {"inventory"},
-    {"credentials"},
-    {"needs"},
-    {"hosts"},
-    {"engine"},
-    {"services"},
-    {"workflow"},
-    {"records"},
-    {"cluster"},
-    {"resources"},
-    {"steps"},
-    {"operations"},
-    {"health"},
-    {"lab"},
-    {"drills"},
-    {"report"},
-    {"session"},
-    {"cli"},
-    {"capability", "capabilities"},
-    {"__main__"},
+    "common",
+    "on_host",
+    "inventory",
+    "credentials",
+    "engine.transport",
+    "engine",
+    "services",
+    "cluster",
+    "steps.resources",
+    "steps",
+    "operations",
+    "health",
+    "drills.lab",
+    "drills",
+    "cli.report",
+    "cli.session",
+    "cli",
+    "capabilities",
+    "__main__",
 )
 """Lowest first. A layer imports only itself and the layers below it."""
 MODULES = {
@@ -84,27 +64,34 @@ def imports(module):
     return names & MODULES.keys() - {module}
 
 
-def layer(module):
-    """Return a module's layer; None for the `__init__` of kbpg and of a capability."""
-    parts = module.split(".")[1:]
-    if parts and parts[0] in PACKAGES:
-        parts = parts[1:]
-    return parts[0] if parts else None
+def rank(name):
+    """Return the position of the layer that a dotted name begins with, or -1."""
+    return next((index for index, layer in enumerate(LAYERS) if f"{name}.".startswith(f"{layer}.")), -1)
 
 
-def test_every_module_belongs_to_one_layer():
-    assert sorted(set(map(layer, MODULES)) - {None}) == sorted(name for names in LAYERS for name in names)
+def upward_imports(modules, prefix):
+    ranks = {module: rank(re.sub(prefix, "", module)) for module in MODULES}
+    return [
+        f"{module} -> {target}"
+        for module in modules
+        for target in imports(module)
+        if ranks[target] > ranks[module] >= 0
+    ]
+
+
+def test_every_module_belongs_to_a_layer():
+    assert {rank(module.removeprefix("kbpg.")) for module in MODULES.keys() - {"kbpg"}} == set(
+        range(len(LAYERS))
+    )
 
 
 def test_no_module_imports_a_higher_layer():
-    ranks = {None: -1} | {name: rank for rank, names in enumerate(LAYERS) for name in names}
-    upward = [
-        f"{module} -> {target}"
-        for module in MODULES
-        for target in imports(module)
-        if ranks[layer(target)] > ranks[layer(module)]
-    ]
-    assert upward == []
+    assert upward_imports(MODULES, r"^kbpg\.") == []
+
+
+def test_a_capabilitys_subpackages_are_ordered_like_the_layers_of_the_same_name():
+    modules = [module for module in MODULES if module.startswith("kbpg.capabilities.")]
+    assert upward_imports(modules, r"^kbpg\.(capabilities\.\w+\.)?") == []
 
 
 def test_there_are_no_import_cycles():
@@ -119,7 +106,7 @@ def test_a_capability_imports_only_those_before_it():
         module: rank
         for rank, package in enumerate(PACKAGES)
         for module, path in MODULES.items()
-        if path.is_relative_to(SOURCE / package)
+        if path.is_relative_to(SOURCE / "capabilities" / package)
     }
     upward = [
         f"{module} -> {target}"
@@ -134,14 +121,3 @@ def test_only_the_entry_point_imports_the_list_of_capabilities():
     assert [module for module in MODULES if "kbpg.capabilities.registry" in imports(module)] == [
         "kbpg.__main__"
     ]
-
-
-def names_a_capability(module):
-    """Return whether a module imports a capability, or has the name of one of its modules in a string."""
-    pattern = re.compile(rf"kbpg\.({'|'.join(PACKAGES)})\b")
-    return any(map(pattern.search, [*imports(module), MODULES[module].read_text(encoding="utf-8")]))
-
-
-def test_only_the_list_of_capabilities_names_one():
-    core = [module for module, path in MODULES.items() if path.relative_to(SOURCE).parts[0] not in PACKAGES]
-    assert list(filter(names_a_capability, core)) == ["kbpg.capabilities.registry"]

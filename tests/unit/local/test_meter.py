@@ -1,7 +1,7 @@
 import pytest
 
-from kbpg.meter import Meter, StallTimer, format_estimate
-from kbpg.wait import Poll
+from kbpg.common.meter import Meter, StallTimer, format_estimate
+from kbpg.common.wait import Poll
 
 MB = 1 << 20
 

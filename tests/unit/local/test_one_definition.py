@@ -39,7 +39,7 @@ def constants(tree: ast.Module) -> set[str]:
     [
         (r"/postgres/(data|raft)\b", "services/layout.py"),
         (r"\b999\b", "services/layout.py"),
-        (r"^authentication failed$|^password authentication failed$", "hosts/sql.py"),
+        (r"^authentication failed$|^password authentication failed$", "engine/transport/sql.py"),
     ],
 )
 def test_shared_paths_uid_and_messages_are_defined_once(text: str, home: str) -> None:

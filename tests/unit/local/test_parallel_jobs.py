@@ -9,9 +9,9 @@ import time
 import pytest
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.local import Job, YesNoPrompt, run_parallel_jobs
-from kbpg.prompts import Prompter
-from kbpg.secret import Secret
+from kbpg.common.local import Job, YesNoPrompt, run_parallel_jobs
+from kbpg.common.prompts import Prompter
+from kbpg.common.secret import Secret
 
 
 def unexpected(result: object) -> None:

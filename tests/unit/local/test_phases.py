@@ -12,8 +12,14 @@ from tests.fakes.failpoints import killed_at
 
 from kbpg.__main__ import run_command_line
 from kbpg.capabilities.migration.services.state import UpgradePhase
-from kbpg.errors import HostError
-from kbpg.phases import FAILPOINT_VARIABLE, Progress, RecordedProgress, failpoint_enabled, list_failpoints
+from kbpg.common.errors import HostError
+from kbpg.common.phases import (
+    FAILPOINT_VARIABLE,
+    Progress,
+    RecordedProgress,
+    failpoint_enabled,
+    list_failpoints,
+)
 
 
 @dataclass(frozen=True)

@@ -7,9 +7,9 @@ import os
 import pytest
 
 from kbpg.__main__ import run_command_line
-from kbpg.errors import Exit
-from kbpg.prompts import SUDO_PASSWORD_VARIABLE, SudoPasswords
-from kbpg.secret import Secret
+from kbpg.common.errors import Exit
+from kbpg.common.prompts import SUDO_PASSWORD_VARIABLE, SudoPasswords
+from kbpg.common.secret import Secret
 
 
 def test_child_processes_do_not_inherit_the_sudo_password(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,8 +4,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from kbpg.errors import UsageError
-from kbpg.time_range import parse_time_range
+from kbpg.common.errors import UsageError
+from kbpg.common.time_range import parse_time_range
 
 NOW = datetime(2026, 11, 23, 9, 0, tzinfo=UTC)
 HOUR = timedelta(hours=1)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.version import BASE_VERSION
+from kbpg.common.version import BASE_VERSION
 
 pytestmark = pytest.mark.external
 
@@ -22,7 +22,7 @@ PACKAGING = (
     "README.md",
     "inventory.yaml",
     "pyproject.toml",
-    "src/kbpg/version.py",
+    "src/kbpg/common/version.py",
 )
 
 
@@ -39,7 +39,7 @@ def commit(directory):
 
 
 def version_in(import_directory):
-    return runpy.run_path(str(import_directory / "kbpg/version.py"))["kbpg_version"]()
+    return runpy.run_path(str(import_directory / "kbpg/common/version.py"))["kbpg_version"]()
 
 
 def build(source, target, directory):
@@ -52,7 +52,7 @@ def build(source, target, directory):
 @pytest.fixture
 def checkout(tmp_path):
     directory = tmp_path / "checkout"
-    (directory / "src/kbpg").mkdir(parents=True)
+    (directory / "src/kbpg/common").mkdir(parents=True)
     (directory / "templates").mkdir()
     (directory / "templates/haproxy.cfg").write_text("global\n")
     for name in PACKAGING:

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 import kbpg
-from kbpg.wait import Poll, periodically
+from kbpg.common.wait import Poll, periodically
 
 
 def test_last_poll_is_after_the_deadline(clock) -> None:
@@ -80,11 +80,11 @@ def test_no_other_module_sleeps_in_a_loop() -> None:
         str(path.relative_to(source))
         for path in source.rglob("*.py")
         if not path.is_relative_to(source / "templates")  # in a wheel; they cannot import kbpg
-        if not path.is_relative_to(source / "node")  # it is shipped without wait.py
+        if not path.is_relative_to(source / "on_host/node")  # it is shipped without wait.py
         if "sleep(" in (text := path.read_text(encoding="utf-8"))
         for loop in ast.walk(ast.parse(text))
         if isinstance(loop, ast.For | ast.While)
         for call in ast.walk(loop)
         if isinstance(call, ast.Call) and ast.unparse(call.func).rpartition(".")[2] == "sleep"
     }
-    assert sleepers == {"wait.py"}
+    assert sleepers == {"common/wait.py"}

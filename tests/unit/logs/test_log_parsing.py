@@ -5,13 +5,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.fakes.small_cluster import context
 
+from kbpg.common.secret import Secret
 from kbpg.engine.journal import Redactor
 from kbpg.on_host.log_parsing.entries import MAX_ENTRY_LENGTH, EntryAssembler
 from kbpg.on_host.log_parsing.formats import without_time
 from kbpg.on_host.log_parsing.lines import EPOCH, LineSplitter, LogLine
 from kbpg.on_host.log_parsing.masking import mask_passwords
 from kbpg.operations.logs.filters import Probes
-from kbpg.secret import Secret
 
 SERVER = "2026-12-31 18:49:50.553 UTC [828] "
 SESSION = f"{SERVER}kb_app@keybuzz [unknown] "

@@ -11,7 +11,7 @@ from tests.fakes.small_cluster import context, knowing
 
 from kbpg.cluster.assessment.log_promise import LogTailFact, verify_logs
 from kbpg.engine.gather import _result_or_not_known
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.on_host.node.log_marker import STAMP
 
 pytestmark = pytest.mark.external

@@ -12,8 +12,8 @@ from kbpg.capabilities.log_shipping import diagnosis
 from kbpg.capabilities.log_shipping.s10_logs import stages
 from kbpg.capabilities.log_shipping.shipper import DeliveryFact
 from kbpg.capabilities.log_shipping.status import verify_shipping
-from kbpg.errors import InventoryError
-from kbpg.hosts.host import Output
+from kbpg.common.errors import InventoryError
+from kbpg.engine.transport.host import Output
 from kbpg.services.machine import DockerDaemon, SystemFact
 
 pytestmark = pytest.mark.external

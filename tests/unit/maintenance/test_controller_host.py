@@ -4,7 +4,7 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 
 from kbpg.capabilities.maintenance.host_updates import runs_controller
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 
 
 def machine(kernel):

@@ -19,15 +19,15 @@ from kbpg.capabilities.maintenance import due, readiness, s11_maintenance, tasks
 from kbpg.capabilities.maintenance.diagnosis import MAINTENANCE_CHECKS
 from kbpg.capabilities.maintenance.state import MAINTENANCE_STATE
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.cli.session import read_context
+from kbpg.cluster.records.image_updates import ImageUpdates
+from kbpg.common.errors import HostError
 from kbpg.credentials import certificate_store, file
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.lock import LockTaken
 from kbpg.engine.options import Options
-from kbpg.errors import HostError
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.operations.image_update import ImageUpdate, Outcome
-from kbpg.records.image_updates import ImageUpdates
-from kbpg.session import read_context
 from kbpg.steps import all_steps
 
 SECTION = "maintenance: {days: [sun], start: '04:00', tasks: [reboots]}\n"

@@ -8,7 +8,7 @@ from kbpg.capabilities.migration.operations import importing
 from kbpg.capabilities.migration.operations.importing import Importer, Source
 from kbpg.capabilities.migration.services import agent
 from kbpg.capabilities.migration.services.state import Import, ImportPhase, find_import, read_state_files
-from kbpg.errors import Refused
+from kbpg.common.errors import Refused
 from kbpg.on_host.migration.messages import Verified
 from kbpg.services.agent_client import AgentFailed
 

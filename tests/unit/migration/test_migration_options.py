@@ -8,10 +8,10 @@ from tests.fakes.local_agent import LocalHost
 
 from kbpg.capabilities.migration.cli.importing import parse_source
 from kbpg.capabilities.migration.services.agent import _program, password_file
-from kbpg.errors import UsageError
+from kbpg.common.errors import UsageError
+from kbpg.common.secret import Secret
 from kbpg.on_host.migration.commands import HANDLERS
 from kbpg.on_host.migration.messages import IsOpen, MigrationRequest
-from kbpg.secret import Secret
 from kbpg.services.agent_client import AgentClient, AgentFailed
 
 URI = "postgresql://owner@old.example/shop"

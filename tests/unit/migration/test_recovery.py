@@ -13,7 +13,7 @@ from kbpg.capabilities.migration.services import agent
 from kbpg.capabilities.migration.services.state import UpgradePhase, read_state_files, serving_context
 from kbpg.capabilities.sites import promotion
 from kbpg.capabilities.sites.cluster import SiteCluster
-from kbpg.errors import Refused
+from kbpg.common.errors import Refused
 from kbpg.on_host.migration.messages import OpenCluster
 from kbpg.operations.hooks import plan_recovery
 

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 import pytest
 
 from kbpg.capabilities.migration.operations import upgrade
-from kbpg.errors import NotConverged
-from kbpg.wait import Poll
+from kbpg.common.errors import NotConverged
+from kbpg.common.wait import Poll
 
 BACKLOG = 7200
 

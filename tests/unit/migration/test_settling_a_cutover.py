@@ -6,9 +6,9 @@ import pytest
 
 from kbpg.capabilities.migration.operations import cutover
 from kbpg.capabilities.migration.services.state import CUTTING_OVER, RUNNING, Side, Upgrade
-from kbpg.errors import HostError, Refused
-from kbpg.phases import RecordedProgress
-from kbpg.resources.wal_position import WalPosition
+from kbpg.common.errors import HostError, Refused
+from kbpg.common.phases import RecordedProgress
+from kbpg.steps.resources.wal_position import WalPosition
 
 OPEN, CLOSED, DOWN = True, False, None
 

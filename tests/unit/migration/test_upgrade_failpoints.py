@@ -9,8 +9,8 @@ from tests.fakes.upgrade_simulation import UpgradeSimulation
 
 from kbpg.capabilities.migration.services.state import UpgradePhase
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.common.errors import Refused
 from kbpg.engine.options import Options
-from kbpg.errors import Refused
 from kbpg.services.state_file import UPGRADE_STATE
 
 LIVE = "--to 17"

@@ -24,7 +24,7 @@ from tests.unit.migration.test_upgrade_failpoints import (
 from kbpg.capabilities.migration.operations.settings import inventory_edit
 from kbpg.capabilities.migration.operations.upgrade import plan_upgrade
 from kbpg.capabilities.migration.services.state import Side, UpgradePhase, find_upgrade, read_state_files
-from kbpg.errors import HostError, NotConverged, Refused
+from kbpg.common.errors import HostError, NotConverged, Refused
 from kbpg.inventory.load import load
 
 pytestmark = pytest.mark.usefixtures("clock")

@@ -7,7 +7,7 @@ from tests.fakes.small_cluster import context
 from tests.fakes.upgrade_simulation import UpgradeSimulation
 
 from kbpg.capabilities.backup.services.backup_state import BackupStateFact
-from kbpg.errors import Refused
+from kbpg.common.errors import Refused
 from kbpg.on_host.backup.verdict import BACKUPS, Verdict
 
 

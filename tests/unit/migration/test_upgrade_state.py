@@ -22,9 +22,9 @@ from kbpg.capabilities.migration.services.state import (
     serving_context,
     side_context,
 )
+from kbpg.common.errors import Refused
 from kbpg.engine.facts import Facts, FactStore
-from kbpg.errors import Refused
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.on_host.migration.obstacles import extension_versions
 from kbpg.services.files import FileState
 from kbpg.services.state_file import UPGRADE_STATE

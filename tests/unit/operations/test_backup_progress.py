@@ -6,7 +6,7 @@ from tests.fakes.small_cluster import runtime
 
 from kbpg.capabilities.backup.operations import restore_copy
 from kbpg.capabilities.backup.services.job_progress import JobProgress
-from kbpg.errors import NotConverged
+from kbpg.common.errors import NotConverged
 
 
 def test_archiving_is_awaited_until_it_stalls(clock, monkeypatch):

@@ -7,15 +7,15 @@ import pytest
 from tests.fakes.fake_host import FakeDirectory, FakeHost
 from tests.fakes.small_cluster import PROXIES, context, knowing, looking
 
+from kbpg.common.errors import NotConverged
 from kbpg.credentials import client_certificates as store
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.client_certificates import ClientCertificates
-from kbpg.errors import NotConverged
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.operations.client_certificates import publish, read_known
-from kbpg.resources.access import PoolerCanPresentCertificate
-from kbpg.resources.client_certificates import TRUSTED_FILE, ClientCertificateList, StoredClientsFact
 from kbpg.services.files import FileState
+from kbpg.steps.resources.access import PoolerCanPresentCertificate
+from kbpg.steps.resources.client_certificates import TRUSTED_FILE, ClientCertificateList, StoredClientsFact
 
 TLS, MARKER = "/opt/keybuzz/pgbouncer/tls", "/opt/keybuzz/kbpg/loaded/pgbouncer"
 OLD, NEW = (store.issue("service", datetime.now(UTC), timedelta(days=1))[0] for _ in range(2))

@@ -23,12 +23,12 @@ from tests.fakes.small_cluster import (
 )
 
 from kbpg.cli.config import format_failures, ineffective_setting_warnings
+from kbpg.common.errors import InventoryError, NotConverged, UsageError
 from kbpg.engine.compare import Comparison, Report, ResourceOutcome
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Change, Impact, Placed, Status
 from kbpg.engine.run import Run
-from kbpg.errors import InventoryError, NotConverged, UsageError
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.edit import (
     Edit,
     SettingChange,

@@ -9,8 +9,8 @@ from tests.fakes.small_cluster import DATABASES, context, hosts, knowing, runtim
 
 from kbpg.cli.config import format_settings_comparison
 from kbpg.cli.console import to_plain_text
+from kbpg.common.errors import NotConverged
 from kbpg.engine.facts import NotKnown
-from kbpg.errors import NotConverged
 from kbpg.operations.config import (
     ConfigComparison,
     ServerSetting,
@@ -19,9 +19,9 @@ from kbpg.operations.config import (
     build_setting_rows,
     compare_config_with_inventory,
 )
-from kbpg.resources.patroni import desired_configuration
 from kbpg.services.machine import DiskSizeFact, Hardware, HardwareFact
 from kbpg.services.patroni import ConfigFact, NodeFact
+from kbpg.steps.resources.patroni import desired_configuration
 
 CONTEXT = context()
 NODE, CONFIG, SERVER = NodeFact(8008), ConfigFact(8008), SettingsFact(CONTEXT.superuser_login())

@@ -15,14 +15,15 @@ from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli import consensus_migration as command
 from kbpg.cli.apply_run import ApplyRequest, ApplyRun
 from kbpg.cli.console import Console
+from kbpg.cli.session import Session
+from kbpg.common.errors import NotConverged, Refused
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.gather import gather, make_cluster_runtime
 from kbpg.engine.model import Status
 from kbpg.engine.options import Options
-from kbpg.errors import NotConverged, Refused
-from kbpg.hosts import rest
-from kbpg.hosts.host import Output
+from kbpg.engine.transport import rest
+from kbpg.engine.transport.host import Output
 from kbpg.operations import consensus_migration
 from kbpg.operations.consensus_migration import ConsensusMigrationPhase
 from kbpg.services.consensus_record import ConsensusRecord, record_facts, with_store
@@ -33,7 +34,6 @@ from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.raft import RaftFact
 from kbpg.services.state_file import CONSENSUS_STATE
-from kbpg.session import Session
 from kbpg.steps import PREPARE
 from kbpg.steps.images import patroni_image
 

@@ -10,7 +10,7 @@ import pytest
 from tests.fakes.small_cluster import DATABASES, context
 
 from kbpg.capabilities.backup.services.restore_state import Cutover, cutovers_by_host, find_unfinished_restore
-from kbpg.errors import Refused
+from kbpg.common.errors import Refused
 from kbpg.services.state_file import StateFile
 
 CUTOVER = Cutover("db-1", "db-3", "restored", "20270101T000000Z")

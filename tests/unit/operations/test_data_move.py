@@ -11,12 +11,12 @@ from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.small_cluster import DATABASES, context
 
 from kbpg.cluster.replicas import RoomFact
+from kbpg.common.errors import CommandTimeout, HostError, Refused
+from kbpg.common.local import bundled_file_path, load_host_script
 from kbpg.engine.facts import Facts, FactStore, ShellFact
 from kbpg.engine.lock import HostLocks
 from kbpg.engine.model import Runtime
-from kbpg.errors import CommandTimeout, HostError, Refused
-from kbpg.hosts.host import Output
-from kbpg.local import bundled_file_path, load_host_script
+from kbpg.engine.transport.host import Output
 from kbpg.operations import data_copy, data_move
 from kbpg.operations.data_move import JOURNAL, MoveDataPhase
 from kbpg.services.layout import Layout

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from kbpg.capabilities.backup.operations import delayed_replica
-from kbpg.errors import HostError
+from kbpg.common.errors import HostError
 from kbpg.services.checkpointer import NO_DEADLINE, CheckpointerWatch
 
 

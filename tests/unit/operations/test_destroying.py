@@ -19,19 +19,19 @@ from tests.unit.operations.test_ownership import container
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli import destroy as command
 from kbpg.cli.console import Console
+from kbpg.cli.session import Session
+from kbpg.common.errors import CommandFailed, KbpgError
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
-from kbpg.errors import CommandFailed, KbpgError
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.operations import uninstall
 from kbpg.operations.uninstall import BeforeRemoval, HostFootprint, RemovalOptions, destroy, why_not_destroy
-from kbpg.resources.live_restore import DaemonFileFact
 from kbpg.services.data_directory import DataState, Ownership
 from kbpg.services.docker import Image
 from kbpg.services.files import FileFact
 from kbpg.services.machine import SystemFact
-from kbpg.session import Session
+from kbpg.steps.resources.live_restore import DaemonFileFact
 
 LABELED = {"kbpg-haproxy:latest": Image("1"), "somebody-s:latest": Image("")}
 

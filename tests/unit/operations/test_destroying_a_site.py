@@ -13,8 +13,8 @@ from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.capabilities.sites.operation_hooks import identify
 from kbpg.capabilities.sites.state import SiteReport
 from kbpg.cli import destroy as command
+from kbpg.common.errors import Refused
 from kbpg.engine.options import Options
-from kbpg.errors import Refused
 from kbpg.inventory.load import load
 from kbpg.operations.uninstall import RemovalOptions
 

@@ -11,8 +11,8 @@ from tests.fakes.patroni_server import Served, replica, served
 from tests.fakes.small_cluster import DATABASES, context
 from tests.unit.operations.test_leaderless import REPLICA, SEEN, raft
 
+from kbpg.common.errors import HostError, NotConverged, Refused
 from kbpg.engine.gather import make_cluster_runtime
-from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.operations import failover
 
 
@@ -102,6 +102,6 @@ def test_promotion_timeout_includes_the_log(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def failover_log() -> Any:
-    from kbpg.hosts.host import Output
+    from kbpg.engine.transport.host import Output
 
     return Output(0, "", "FATAL: no WAL\n")

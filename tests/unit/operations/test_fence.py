@@ -6,8 +6,8 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.health_scenario import Scenario
 
+from kbpg.common.errors import Refused
 from kbpg.engine.model import CLUSTER, Runtime
-from kbpg.errors import Refused
 from kbpg.operations.fence import FencePlan, plan_fencing, request_fencing
 from kbpg.services.patroni import ProbeReport
 

@@ -8,8 +8,8 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context
 
+from kbpg.common.errors import KbpgError
 from kbpg.engine.gather import make_cluster_runtime
-from kbpg.errors import KbpgError
 from kbpg.operations import image_bundle
 
 

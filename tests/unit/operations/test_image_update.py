@@ -14,12 +14,14 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, PROXIES, context, stage
 
 from kbpg.cli import images as images_cli
+from kbpg.cluster.records.applied import with_recorded_images
+from kbpg.cluster.records.keeper import Records, applied_facts
+from kbpg.common.errors import Refused
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.lock import HostLocks, LockTaken
 from kbpg.engine.model import CLUSTER, CONTROLLER, Step
 from kbpg.engine.run import Run
-from kbpg.errors import Refused
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.operations import container_rollout, image_bundle, images
 from kbpg.operations.image_update import (
     ImageUpdatePhase,
@@ -28,14 +30,12 @@ from kbpg.operations.image_update import (
     roll_back_interrupted,
     update_images,
 )
-from kbpg.records.applied import with_recorded_images
-from kbpg.records.keeper import Records, applied_facts
-from kbpg.resources.container import Container, ContainerConfiguration, ContainerSpec
-from kbpg.resources.files import File
-from kbpg.resources.image import SWAP_TAGS_SCRIPT, Images
-from kbpg.resources.probe import Probe
 from kbpg.services.docker import ContainersFact
 from kbpg.steps.images import haproxy_image, patroni_image
+from kbpg.steps.resources.container import Container, ContainerConfiguration, ContainerSpec
+from kbpg.steps.resources.files import File
+from kbpg.steps.resources.image import SWAP_TAGS_SCRIPT, Images
+from kbpg.steps.resources.probe import Probe
 
 PATRONI = patroni_image(context()).name
 HAPROXY = haproxy_image(context()).name

@@ -5,10 +5,10 @@ from tests.fakes.fake_docker import image, with_docker
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context
 
+from kbpg.cluster.records.image_updates import ImageUpdates
+from kbpg.common.errors import InventoryError, Refused
 from kbpg.engine.gather import make_cluster_runtime
-from kbpg.errors import InventoryError, Refused
 from kbpg.operations import images
-from kbpg.records.image_updates import ImageUpdates
 from kbpg.steps import images as specs
 
 

@@ -13,9 +13,9 @@ from kbpg.operations.failover import (
     describe_possible_loss,
     why_not_fail_over,
 )
-from kbpg.resources.wal_position import NO_DATA, WalPosition
 from kbpg.services.patroni import NodeStatus
 from kbpg.services.quorum import Consensus, ConsensusMember
+from kbpg.steps.resources.wal_position import NO_DATA, WalPosition
 
 MEMBERS = {f"db-{n}": f"192.0.2.{n}:7000" for n in (1, 2, 3)}
 REPLICA = NodeStatus("running", "replica", 4, "4.1.5", "7", False, False, False, ())

@@ -11,8 +11,8 @@ from kbpg.cli.console import to_plain_text
 from kbpg.cli.operate import _format_maintenance_mode, format_data_loss, format_wal_positions
 from kbpg.cluster.patroni_change import PatroniUnauthorized
 from kbpg.operations import patroni_pause
-from kbpg.resources.wal_position import WalPosition
 from kbpg.services.patroni import NodeFact
+from kbpg.steps.resources.wal_position import WalPosition
 
 
 def test_all_most_advanced_nodes_are_marked() -> None:

@@ -10,9 +10,9 @@ from tests.fakes.small_cluster import DATABASES
 from tests.unit.operations import test_consensus_migration as migration
 from tests.unit.operations.test_store_rebuild import POSITIONS
 
+from kbpg.common.errors import Refused
 from kbpg.engine.gather import make_cluster_runtime
-from kbpg.errors import Refused
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.operations import consensus, migration_rebuild, store_rebuild
 from kbpg.operations.consensus_migration import ConsensusMigrationPhase
 from kbpg.services.consensus_record import ConsensusRecord, with_store
@@ -24,7 +24,7 @@ cluster = migration.cluster
 @pytest.fixture(autouse=True)
 def simulated_stores(monkeypatch):
     monkeypatch.setattr("kbpg.operations.raft.read_wal_position", lambda _, host: POSITIONS[host.name])
-    monkeypatch.setattr("kbpg.resources.first_primary.read_wal_positions", lambda _: POSITIONS)
+    monkeypatch.setattr("kbpg.steps.resources.first_primary.read_wal_positions", lambda _: POSITIONS)
     monkeypatch.setattr(migration_rebuild, "empty_hosts", lambda *_: [])
     monkeypatch.setattr(store_rebuild, "_create_etcd_on_connected_hosts", Mock())
     monkeypatch.setattr(store_rebuild, "has_lost_only_keys", lambda _: True)

@@ -11,7 +11,7 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context
 
 from kbpg.engine.gather import make_cluster_runtime
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.on_host.log_shipping.settings import CONTAINERS_DIR
 from kbpg.operations.uninstall import HostFootprint, find_ownership_problems, read_host_footprints
 from kbpg.services.data_directory import DataState, Ownership

@@ -10,10 +10,10 @@ from types import SimpleNamespace
 import pytest
 from tests.fakes.small_cluster import context
 
-from kbpg.errors import HostError
-from kbpg.hosts.host import Output
+from kbpg.common.errors import HostError
+from kbpg.engine.transport.host import Output
 from kbpg.operations import package_setup
-from kbpg.resources import system
+from kbpg.steps.resources import system
 
 pytestmark = [pytest.mark.external, pytest.mark.skipif(not shutil.which("apt-get"), reason="needs apt")]
 

@@ -14,8 +14,8 @@ from tests.fakes.patroni_server import Served, replica, served
 from tests.fakes.small_cluster import DATABASES, context
 
 from kbpg.cluster import patroni_change
+from kbpg.common.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.engine.gather import make_cluster_runtime
-from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.operations import patroni_pause, raft_password
 from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY
 from kbpg.services.quorum import ConsensusMember

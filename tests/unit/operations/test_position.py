@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kbpg.resources.wal_position import WalPosition, most_advanced_host, parse_wal_position
+from kbpg.steps.resources.wal_position import WalPosition, most_advanced_host, parse_wal_position
 
 CONTROL = """\
 pg_control version number:            1300

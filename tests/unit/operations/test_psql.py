@@ -12,7 +12,7 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import CREDENTIALS, context
 from tests.fakes.waiting import HANG_TIMEOUT, until
 
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.operations import attach
 
 CONTEXT = context()

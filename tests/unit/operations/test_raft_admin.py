@@ -16,9 +16,9 @@ from kbpg.operations.raft import (
     render_full_patroni_config,
     why_not_rebuild,
 )
-from kbpg.resources.wal_position import NO_DATA, WalPosition
 from kbpg.services.consensus import member_addresses
 from kbpg.services.quorum import Consensus, ConsensusMember
+from kbpg.steps.resources.wal_position import NO_DATA, WalPosition
 
 CONTEXT = context()
 MEMBERS = member_addresses(CONTEXT)

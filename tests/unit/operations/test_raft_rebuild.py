@@ -19,12 +19,13 @@ from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli import consensus as raft_commands
 from kbpg.cli.console import to_plain_text
+from kbpg.cli.session import Session
+from kbpg.common.errors import HostError, Refused
 from kbpg.engine.context import SiblingCluster
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown
 from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
-from kbpg.errors import HostError, Refused
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.operations import raft
 from kbpg.operations.raft import (
     BeforeRebuild,
@@ -33,7 +34,6 @@ from kbpg.operations.raft import (
     render_full_patroni_config,
     why_not_rebuild,
 )
-from kbpg.resources.wal_position import NO_DATA, WalPosition
 from kbpg.services.consensus import member_addresses
 from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.docker import DB_CONTAINERS
@@ -44,7 +44,7 @@ from kbpg.services.patroni import NodeFact, NodeStatus, StreamingReplica
 from kbpg.services.quorum import Consensus, ConsensusMember
 from kbpg.services.raft import RaftFact
 from kbpg.services.sql_facts import RowsFact
-from kbpg.session import Session
+from kbpg.steps.resources.wal_position import NO_DATA, WalPosition
 
 CONTEXT = context()
 PATHS = host_paths(CONTEXT)

@@ -6,11 +6,11 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context
 
+from kbpg.common.errors import HostError, NotConverged, Refused
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.lock import HostLocks
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.operations.reboot import next_host_to_reboot, reboot
 from kbpg.services.patroni import NodeFact
 

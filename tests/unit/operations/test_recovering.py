@@ -13,12 +13,13 @@ from tests.fakes.small_cluster import CREDENTIALS, DATABASES, PROXIES, context
 
 from kbpg.capabilities.backup.services.pgbackrest import SecretsFact, render_backup_files
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.common.errors import HostError, Refused
+from kbpg.common.secret import Secret
 from kbpg.credentials import scram
 from kbpg.credentials.file import parse, render
 from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets, generate
 from kbpg.engine.gather import make_cluster_runtime
-from kbpg.errors import HostError, Refused
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.inventory import load
 from kbpg.operations.credential_recovery import (
     RecoveredSecrets,
@@ -30,7 +31,6 @@ from kbpg.operations.credential_recovery import (
     why_not_recover,
 )
 from kbpg.operations.password_adoption import read_passwords_from_hosts
-from kbpg.secret import Secret
 from kbpg.services.files import NOT_FOUND_STATUS
 from kbpg.services.running_config import PatroniInUseFact, PoolerInUseFact
 

@@ -17,12 +17,12 @@ from tests.fakes.steps import ALL_STEPS
 from kbpg.capabilities.backup.operations import reinit as from_backup
 from kbpg.cluster.patroni_change import PatroniRefused
 from kbpg.cluster.replicas import ReplicaInspector
+from kbpg.common.errors import CommandFailed, CommandTimeout, HostError, NotConverged, Refused
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
-from kbpg.errors import CommandFailed, CommandTimeout, HostError, NotConverged, Refused
+from kbpg.engine.transport.host import Output
 from kbpg.health import repair as acts
 from kbpg.health.finding import Action, Repair
-from kbpg.hosts.host import Output
 from kbpg.on_host.backup.messages import ReplicaRestore
 from kbpg.operations import reinit
 from kbpg.operations.reinit import (

@@ -9,7 +9,7 @@ import pytest
 from tests.fakes.small_cluster import DATABASES, context
 
 from kbpg.capabilities.backup.operations import repository_repair
-from kbpg.errors import HostError, Refused
+from kbpg.common.errors import HostError, Refused
 from kbpg.on_host.backup.messages import LostInfoFile
 
 pytestmark = pytest.mark.external

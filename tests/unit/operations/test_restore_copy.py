@@ -15,10 +15,10 @@ from kbpg.capabilities.backup.operations.restore_copy import CopyRequest, is_reu
 from kbpg.capabilities.backup.operations.restore_placement import DiskSpace
 from kbpg.capabilities.backup.services import agent
 from kbpg.capabilities.backup.services.restore_state import COPY, COPYING, Cutover
+from kbpg.common.errors import HostError, Refused
+from kbpg.common.phases import RecordedProgress
 from kbpg.engine.gather import make_cluster_runtime
-from kbpg.errors import HostError, Refused
 from kbpg.on_host.backup.messages import ExistingCopy, JobState, RestoreCopy, RestoreGoal, Selection
-from kbpg.phases import RecordedProgress
 from kbpg.services.agent_client import AgentFailed
 
 GB, DAY = 1 << 30, 86400

@@ -13,8 +13,8 @@ from kbpg.capabilities.backup.operations.restore_placement import (
     has_placeholder,
     hosts_with_placeholder,
 )
+from kbpg.common.errors import HostError
 from kbpg.engine.facts import NotKnown
-from kbpg.errors import HostError
 from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.layout import host_paths
 

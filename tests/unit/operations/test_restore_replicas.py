@@ -7,10 +7,10 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context
 
 from kbpg.capabilities.backup.operations import restore_replicas
+from kbpg.common.errors import NotConverged
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.gather import make_cluster_runtime
-from kbpg.errors import NotConverged
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.services.sql_facts import RowsFact
 
 

@@ -31,9 +31,9 @@ from kbpg.capabilities.backup.services.restore_state import (
     Cutover,
     restore_progress,
 )
+from kbpg.common.errors import HostError, Refused
 from kbpg.engine.gather import make_cluster_runtime
-from kbpg.errors import HostError, Refused
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.operations.patroni_pause import PauseObservation
 from kbpg.services.data_directory import DataFact
 from kbpg.services.layout import host_paths

@@ -10,15 +10,15 @@ from tests.fakes.rotation_scenario import Killed, Scenario, build, secrets_in
 from tests.fakes.small_cluster import DATABASES, PROXIES, context
 from tests.fakes.steps import ALL_STEPS
 
+from kbpg.cli.session import read_context
+from kbpg.common.errors import CredentialsError, NotConverged, Refused
 from kbpg.credentials import rotation, scram
 from kbpg.credentials.file import ParsedCredentialsFile, complete_credentials, load
 from kbpg.credentials.model import ExtraSecrets
 from kbpg.engine.canary import WriteCanary
 from kbpg.engine.model import Status
-from kbpg.errors import CredentialsError, NotConverged, Refused
 from kbpg.operations.password_rotation import PasswordRotationPhase
 from kbpg.services.layout import POOLER_USER
-from kbpg.session import read_context
 from kbpg.steps import s02_patroni
 from kbpg.steps.rotation import ALL_ROTATION_STEPS, APPLICATIONS_STEP, DB_HOST_PASSWORDS_STEP
 from kbpg.steps.settings import select_stages

@@ -12,14 +12,14 @@ import pytest
 from tests.fakes.clock import Clock
 from tests.unit.session.test_session import UNUSED, closed_ports, write_inventory
 
+from kbpg.cli.session import UserInteraction, open_session, read_context
+from kbpg.common.errors import CredentialsError, KbpgError, LockHeld, UsageError
+from kbpg.common.secret import Secret
 from kbpg.credentials import rotation
 from kbpg.credentials.file import ParsedCredentialsFile, load, parse, render, write
 from kbpg.credentials.model import ExtraSecrets, generate
+from kbpg.engine.needs import READ_REACHABLE_HOSTS, Access, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import CredentialsError, KbpgError, LockHeld, UsageError
-from kbpg.needs import READ_REACHABLE_HOSTS, Access, Needs, Situation
-from kbpg.secret import Secret
-from kbpg.session import UserInteraction, open_session, read_context
 
 ROLES = ("reporting", "a_b")
 

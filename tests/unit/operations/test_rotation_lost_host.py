@@ -10,9 +10,9 @@ from tests.unit.operations.test_rotation import TOGETHER, rotate
 
 from kbpg.cli import session_setup
 from kbpg.cli.credentials import rotate_passwords
+from kbpg.common.errors import Refused
 from kbpg.credentials.rotation import pending_file_path
 from kbpg.engine.context import Scope
-from kbpg.errors import Refused
 from kbpg.operations.password_rotation import PasswordRotationPhase
 
 pytestmark = pytest.mark.slow

@@ -12,6 +12,8 @@ from tests.fakes.rotation_scenario import Killed, Scenario, build
 from tests.fakes.small_cluster import DATABASES, PROXIES
 from tests.unit.operations.test_rotation import assert_in_force, killed_at_change, rotate
 
+from kbpg.cli.session import read_context
+from kbpg.common.errors import ConnectionLost, NotConverged, Refused
 from kbpg.credentials import rotation
 from kbpg.credentials.file import load
 from kbpg.credentials.model import ExtraSecrets
@@ -19,15 +21,13 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Runtime
-from kbpg.errors import ConnectionLost, NotConverged, Refused
-from kbpg.hosts.controller import LocalHost
+from kbpg.engine.transport.controller import LocalHost
 from kbpg.operations import raft_password
 from kbpg.operations.password_verification import verify_passwords
 from kbpg.operations.raft_password import RaftPasswordPhase, RaftPasswordState, next_host_to_restart
 from kbpg.services import raft
 from kbpg.services.consensus import member_status_fact
 from kbpg.services.quorum import ConsensusMember
-from kbpg.session import read_context
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from kbpg.capabilities.sites import rejoin, switchover
 from kbpg.capabilities.sites.rejoin import SiteRejoinPhase
 from kbpg.capabilities.sites.switchover import SiteSwitchoverPhase
 from kbpg.cluster.pooler_pause import PauseOptions
-from kbpg.errors import NotConverged, Refused
+from kbpg.common.errors import NotConverged, Refused
 
 
 @pytest.fixture

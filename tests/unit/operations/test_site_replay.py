@@ -5,7 +5,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from kbpg.capabilities.sites import replay
-from kbpg.errors import HostError
+from kbpg.common.errors import HostError
 from kbpg.on_host.backup.messages import ArchiveComparison
 
 SEGMENT = "000000010000000000000007"

@@ -11,8 +11,8 @@ from kbpg.capabilities.cdc.slot_resources import ManagedSlot, StandbySlots
 from kbpg.capabilities.cdc.slots import NodeSlots, PermanentSlot, SlotState, lost_slots_config
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.capabilities.sites.cli_switchover import _confirm_slot_loss
+from kbpg.common.errors import Refused
 from kbpg.engine.options import Options
-from kbpg.errors import Refused
 from kbpg.services.patroni import ConfigFact, NodeFact
 
 CONTEXT = context("databases: [{name: keybuzz, slots: [{name: orders}]}]\n")

@@ -6,18 +6,18 @@ from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.small_cluster import DATABASES, context, looking
 
-from kbpg.errors import Refused
-from kbpg.hosts.host import Output
+from kbpg.common.errors import Refused
+from kbpg.engine.transport.host import Output
 from kbpg.operations import store_rebuild
 from kbpg.operations.consensus import store_operations
-from kbpg.resources.first_primary import StoreRebuildPhase
-from kbpg.resources.wal_position import WalPosition
 from kbpg.services.consensus import consensus_store
 from kbpg.services.data_directory import DataFact, DataState, ownership_record_path
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.layout import PATRONI, host_paths
 from kbpg.services.quorum import ConsensusMember
+from kbpg.steps.resources.first_primary import StoreRebuildPhase
+from kbpg.steps.resources.wal_position import WalPosition
 
 CONTEXT = context("consensus: etcd\n")
 PATHS, STORE = host_paths(CONTEXT), consensus_store(CONTEXT)
@@ -71,7 +71,7 @@ def cluster(monkeypatch, clock):
     monkeypatch.setattr(store_rebuild, "_create_etcd_on_connected_hosts", fake.create_members)
     monkeypatch.setattr(store_rebuild, "await_promotion", fake.promote)
     monkeypatch.setattr("kbpg.operations.raft.read_wal_position", lambda _, host: POSITIONS[host.name])
-    monkeypatch.setattr("kbpg.resources.first_primary.read_wal_positions", lambda _: POSITIONS)
+    monkeypatch.setattr("kbpg.steps.resources.first_primary.read_wal_positions", lambda _: POSITIONS)
     return fake
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kbpg.hosts.controller import LocalHost
+from kbpg.engine.transport.controller import LocalHost
 from kbpg.operations.tablespaces import clear_tablespaces
 
 pytestmark = pytest.mark.external

@@ -15,10 +15,10 @@ from tests.unit.report.test_report_browser import PHONE, pytestmark  # noqa: F40
 
 from kbpg.capabilities.history import load_page
 from kbpg.capabilities.history.events import Event, EventKind
-from kbpg.report.http_server import serve_page
-from kbpg.report.page_sections import PageSection
-from kbpg.report.status import render_html
-from kbpg.secret import mask_sql_passwords
+from kbpg.cli.report.http_server import serve_page
+from kbpg.cli.report.page_sections import PageSection
+from kbpg.cli.report.status import render_html
+from kbpg.common.secret import mask_sql_passwords
 
 SPIKE = 'rect[fill="var(--Lock)"]'
 

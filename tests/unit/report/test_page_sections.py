@@ -6,8 +6,8 @@ from unittest.mock import Mock
 
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.report import page_sections
-from kbpg.report.page_sections import PageHooks, PageSection, PageSections
+from kbpg.cli.report import page_sections
+from kbpg.cli.report.page_sections import PageHooks, PageSection, PageSections
 
 
 def sections_that(read, *, enabled=True):

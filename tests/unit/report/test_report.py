@@ -12,11 +12,7 @@ from xml.etree import ElementTree as Tree
 import pytest
 from tests.fakes.validation_scenario import document, pretended, scenario
 
-from kbpg.credentials.model import all_secrets
-from kbpg.drills.measurements import DrillMeasurement
-from kbpg.errors import UsageError
-from kbpg.health.acceptance.run import ALL_CHECKS
-from kbpg.report.acceptance import (
+from kbpg.cli.report.acceptance import (
     build_report,
     format_versions,
     render_html,
@@ -26,7 +22,11 @@ from kbpg.report.acceptance import (
     size,
     summarize_results,
 )
-from kbpg.report.files import VALIDATION_FILES, prepare_report_directory, write_report_files
+from kbpg.cli.report.files import VALIDATION_FILES, prepare_report_directory, write_report_files
+from kbpg.common.errors import UsageError
+from kbpg.credentials.model import all_secrets
+from kbpg.drills.measurements import DrillMeasurement
+from kbpg.health.acceptance.run import ALL_CHECKS
 
 Document = dict[str, Any]
 

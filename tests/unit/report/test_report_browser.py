@@ -15,7 +15,7 @@ import pytest
 from tests.fakes.browser import BROWSER, QUIET
 from tests.fakes.validation_scenario import document, scenario
 
-from kbpg.report.acceptance import render_html
+from kbpg.cli.report.acceptance import render_html
 
 pytestmark = [
     pytest.mark.external,

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kbpg.report.topology import (
+from kbpg.cli.report.topology import (
     CARD_HEIGHT,
     CARD_WIDTH,
     TopologyDiagram,

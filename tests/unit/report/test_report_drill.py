@@ -23,16 +23,16 @@ from tests.fakes.drill_document import (
 )
 from tests.unit.report.test_report import HOSTILE, Page
 
-from kbpg.report.acceptance import render_drill_junit
-from kbpg.report.drill import (
+from kbpg.cli.report.acceptance import render_drill_junit
+from kbpg.cli.report.drill import (
     describe_clients,
     group_runs_by_drill,
     render_html,
     render_markdown,
     summarize_drills,
 )
-from kbpg.report.drill_chart import errors, event_label, format_axis_tick, format_wait, label_events
-from kbpg.report.files import DRILL_FILES, write_report_files
+from kbpg.cli.report.drill_chart import errors, event_label, format_axis_tick, format_wait, label_events
+from kbpg.cli.report.files import DRILL_FILES, write_report_files
 
 Document = dict[str, Any]
 

@@ -19,7 +19,7 @@ from tests.unit.report.test_report_browser import (
     pytestmark,  # noqa: F401 - it marks and skips these tests too
 )
 
-from kbpg.report.drill import render_html
+from kbpg.cli.report.drill import render_html
 
 PAPER = 680
 """Pixels between the margins of an A4 page."""

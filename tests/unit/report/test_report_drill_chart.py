@@ -20,7 +20,7 @@ from tests.fakes.drill_document import (
     switchover,
 )
 
-from kbpg.report.drill_chart import (
+from kbpg.cli.report.drill_chart import (
     MAX_LABELS,
     NARROW_LAYOUT,
     WIDE_LAYOUT,

@@ -12,8 +12,8 @@ from urllib.parse import urlsplit
 import pytest
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.errors import KbpgError, UsageError
-from kbpg.report.http_server import serve_page
+from kbpg.cli.report.http_server import serve_page
+from kbpg.common.errors import KbpgError, UsageError
 
 Ask = Callable[..., tuple[int, str]]
 

@@ -20,8 +20,8 @@ from tests.unit.report.test_report_browser import (
     pytestmark,  # noqa: F401 - it marks and skips these tests too
 )
 
-from kbpg.report.http_server import serve_page
-from kbpg.report.status import render_html
+from kbpg.cli.report.http_server import serve_page
+from kbpg.cli.report.status import render_html
 
 MEASURE = """
 <script>

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 from tests.unit.cli.test_status_screen import ALL, GONE, HEALTHY, HOST_LOST, changed, proxy, replica
 
+from kbpg.cli.report.status import describe_outage_advice, render_html
 from kbpg.health.status import ClusterStatus
-from kbpg.report.status import describe_outage_advice, render_html
 from kbpg.services.quorum import ConsensusSummary
 
 

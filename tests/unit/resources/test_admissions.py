@@ -14,16 +14,16 @@ from kbpg.engine.model import CLUSTER, Placed
 from kbpg.inventory.hba import read_records
 from kbpg.operations.access import explain
 from kbpg.operations.standby_first import raise_limits_step, steps_before_source
-from kbpg.resources import firewall
-from kbpg.resources.admissions import NoAccidentalAdmission
-from kbpg.resources.locked_roles import LockedRoles, RuleMarkers
-from kbpg.resources.pooled_connections import NoRejectedServerConnections, Pool
 from kbpg.services.files import FileState
 from kbpg.services.locked_roles import find_roles_with_rules, rule_file_facts, with_locked_roles
 from kbpg.services.patroni import NodeFact
 from kbpg.services.templates import render
 from kbpg.steps.node import render_patroni_config
 from kbpg.steps.partial_run import access_check_steps, limit_check_steps
+from kbpg.steps.resources import firewall
+from kbpg.steps.resources.admissions import NoAccidentalAdmission
+from kbpg.steps.resources.locked_roles import LockedRoles, RuleMarkers
+from kbpg.steps.resources.pooled_connections import NoRejectedServerConnections, Pool
 from kbpg.steps.s05_pgvector import role_stages
 
 NETWORK, INSIDE, OUTSIDE = "198.51.100.0/24", "198.51.100.7", "203.0.113.7"

@@ -9,19 +9,19 @@ from typing import Any
 import pytest
 from tests.fakes.health_scenario import Scenario
 
+from kbpg.common.secret import Secret
 from kbpg.credentials import scram
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.resources.adoption import (
+from kbpg.services.data_directory import DataFact
+from kbpg.services.sql_facts import RowsFact
+from kbpg.steps.resources.adoption import (
     AdoptionCheck,
     directory_contains,
     hba_allows_password_login,
     mount_sources,
     to_host_path,
 )
-from kbpg.resources.files import DataDirectory, DataDirectoryFact
-from kbpg.secret import Secret
-from kbpg.services.data_directory import DataFact
-from kbpg.services.sql_facts import RowsFact
+from kbpg.steps.resources.files import DataDirectory, DataDirectoryFact
 
 Break = Callable[[Scenario], None]
 MOUNT = "/opt/keybuzz/postgres/data"

@@ -13,26 +13,26 @@ from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context, knowing, runtime
 
+from kbpg.common.errors import HostError, Refused
 from kbpg.engine.compare import compare
 from kbpg.engine.model import CLUSTER, Impact, Placed, Status
-from kbpg.errors import HostError, Refused
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.load import load
-from kbpg.resources.adoption import (
-    AdoptedClusterRecord,
-    AdoptionDone,
-    SavedOriginalConfiguration,
-    SwitchoverPrerequisites,
-)
-from kbpg.resources.databases import Role
-from kbpg.resources.files import File, ListingFact
-from kbpg.resources.image_rollout import ImageCheckedRollout
-from kbpg.resources.rolling import OneProxyAtATime
 from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.docker import LABEL_SPEC, ContainersFact
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.patroni import ConfigFact, NodeFact, NodeStatus
 from kbpg.steps import s02_patroni
+from kbpg.steps.resources.adoption import (
+    AdoptedClusterRecord,
+    AdoptionDone,
+    SavedOriginalConfiguration,
+    SwitchoverPrerequisites,
+)
+from kbpg.steps.resources.databases import Role
+from kbpg.steps.resources.files import File, ListingFact
+from kbpg.steps.resources.image_rollout import ImageCheckedRollout
+from kbpg.steps.resources.rolling import OneProxyAtATime
 
 CONTEXT = context()
 MINE, OTHER = "7711358168570589216", "1234567890123456789"

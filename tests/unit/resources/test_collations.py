@@ -5,15 +5,15 @@ import json
 import pytest
 from tests.fakes.small_cluster import context, runtime
 
+from kbpg.common.errors import Refused
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Impact
-from kbpg.errors import Refused
-from kbpg.resources import collations, image_rollout
-from kbpg.resources.collations import Collation, describe_changes
-from kbpg.resources.image_rollout import ImageCheckedRollout
 from kbpg.services.docker import DB_CONTAINERS, LABEL_INPUTS
 from kbpg.services.patroni import ConfigFact
 from kbpg.steps.images import patroni_image
+from kbpg.steps.resources import collations, image_rollout
+from kbpg.steps.resources.collations import Collation, describe_changes
+from kbpg.steps.resources.image_rollout import ImageCheckedRollout
 
 ROW = ("shop", "", False, "de_DE.UTF-8", "2.36", "2.41")
 IMAGE = patroni_image(context())

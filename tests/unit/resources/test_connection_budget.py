@@ -9,8 +9,8 @@ from tests.fakes.health_scenario import Scenario
 
 from kbpg.engine.compare import compare
 from kbpg.engine.model import Placed
-from kbpg.resources.connection_budget import DirectClientsFact, DirectLimit, Limit, choose_limit
 from kbpg.services.files import FileFact
+from kbpg.steps.resources.connection_budget import DirectClientsFact, DirectLimit, Limit, choose_limit
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from kbpg.engine.transport.host import Output
 from kbpg.health.queries import LogsFact
-from kbpg.hosts.host import Output
-from kbpg.resources.container import LOG_SCAN_LINES, docker_logs_command, filter_log_tail, log_tail_script
+from kbpg.steps.resources.container import (
+    LOG_SCAN_LINES,
+    docker_logs_command,
+    filter_log_tail,
+    log_tail_script,
+)
 
 AT = "2026-11-29 16:51:44.539 UTC [29037] "
 CONNECTIONS = (

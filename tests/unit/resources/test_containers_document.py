@@ -19,13 +19,13 @@ from tests.fakes.small_cluster import CREDENTIALS, context
 from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.inventory.rules import DEFAULT_MEMORY_LIMIT, haproxy_memory_limit, pgbouncer_memory_limit
-from kbpg.resources.container import (
+from kbpg.services.templates import render
+from kbpg.steps import node, s03_haproxy, s04_pgbouncer
+from kbpg.steps.resources.container import (
     ONE_OFF_OPTIONS,
     ContainerSpec,
     postgres_pids_limit,
 )
-from kbpg.services.templates import render
-from kbpg.steps import node, s03_haproxy, s04_pgbouncer
 
 ROOT = Path(__file__).parents[3]
 DOCUMENT = ROOT / "docs" / "containers.md"

@@ -7,14 +7,14 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context
 
+from kbpg.common.errors import NotConverged
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import Runtime
-from kbpg.errors import NotConverged
-from kbpg.resources.etcd import MAX_RESTARTS, EtcdContainer, EtcdMembership
 from kbpg.services.consensus import Etcd, member_addresses
 from kbpg.services.docker import ETCD_CONTAINER
 from kbpg.services.machine import Disk
 from kbpg.services.quorum import ConsensusMember
+from kbpg.steps.resources.etcd import MAX_RESTARTS, EtcdContainer, EtcdMembership
 
 CONTEXT = context("consensus: etcd\n")
 ADDRESSES = member_addresses(CONTEXT)

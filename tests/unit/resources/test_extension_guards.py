@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 from tests.fakes.small_cluster import context, runtime
 
-from kbpg.errors import Refused
-from kbpg.resources import extensions
+from kbpg.common.errors import Refused
 from kbpg.services.sql_facts import RowsFact
+from kbpg.steps.resources import extensions
 
 CONTEXT = context("databases: [{name: keybuzz, extensions: [pgaudit]}]\n")
 LIBRARIES = RowsFact(CONTEXT.superuser_login(), "libraries", "").key

@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 from tests.fakes import hostile
 
 from kbpg.engine.facts import NotKnown
-from kbpg.hosts.host import Output
-from kbpg.resources import firewall
-from kbpg.resources.firewall import LoadedRules, PortRule, RulesFact
+from kbpg.engine.transport.host import Output
+from kbpg.steps.resources import firewall
+from kbpg.steps.resources.firewall import LoadedRules, PortRule, RulesFact
 
 GUARDED = (
     PortRule(7000, "Raft", tuple(ip_network(f"10.0.0.{n}") for n in (120, 121, 122))),

@@ -17,15 +17,18 @@ from tests.fakes.small_cluster import context
 from tests.fakes.waiting import HANG_TIMEOUT
 from tests.unit.resources.test_firewall_listing import GUARDED, listed
 
+from kbpg.common.errors import CommandFailed, NotConverged
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import ABSENT, Change, Runtime
 from kbpg.engine.run import Run
-from kbpg.errors import CommandFailed, NotConverged
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.host import Output
 from kbpg.operations.uninstall import remove_firewall
-from kbpg.resources import firewall
-from kbpg.resources.firewall import (
+from kbpg.services.docker import DB_CONTAINERS
+from kbpg.services.machine import System, SystemFact
+from kbpg.steps import s01_prepare
+from kbpg.steps.resources import firewall
+from kbpg.steps.resources.firewall import (
     FIREWALL_UNIT,
     FirewallRules,
     LoadedRules,
@@ -35,12 +38,9 @@ from kbpg.resources.firewall import (
     UnitState,
     load_rules,
 )
-from kbpg.resources.preflight import HostRequirements, PreflightSubject
-from kbpg.resources.preflight import check_firewall as check
-from kbpg.resources.system import Nftables
-from kbpg.services.docker import DB_CONTAINERS
-from kbpg.services.machine import System, SystemFact
-from kbpg.steps import s01_prepare
+from kbpg.steps.resources.preflight import HostRequirements, PreflightSubject
+from kbpg.steps.resources.preflight import check_firewall as check
+from kbpg.steps.resources.system import Nftables
 
 NFT = r"""#!/bin/sh
 cd "$(dirname "$0")" || exit 9

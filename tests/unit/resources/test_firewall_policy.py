@@ -12,11 +12,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kbpg.errors import InventoryError
+from kbpg.common.errors import InventoryError
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import Inventory
-from kbpg.resources import firewall
-from kbpg.resources.firewall import PortRule, format_network, merge_networks, port_rules, render_rules_file
+from kbpg.steps.resources import firewall
+from kbpg.steps.resources.firewall import (
+    PortRule,
+    format_network,
+    merge_networks,
+    port_rules,
+    render_rules_file,
+)
 
 HOSTS = """
 db:

@@ -5,9 +5,7 @@ from dataclasses import replace
 import pytest
 from tests.fakes.small_cluster import DATABASES, context, hosts, knowing, looking
 
-from kbpg.errors import Refused
-from kbpg.resources import first_primary
-from kbpg.resources.wal_position import NO_DATA, WalPosition
+from kbpg.common.errors import Refused
 from kbpg.services.consensus import consensus_store
 from kbpg.services.data_directory import DataFact, DataState, ownership_record_path
 from kbpg.services.docker import DB_CONTAINERS
@@ -15,6 +13,8 @@ from kbpg.services.files import FileFact, FileState
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.quorum import ConsensusMember
+from kbpg.steps.resources import first_primary
+from kbpg.steps.resources.wal_position import NO_DATA, WalPosition
 
 PRIMARY = NodeStatus("running", "primary", 1, "4", "7", False, False, False, ())
 BEHIND, AHEAD = WalPosition(2, 10, "7"), WalPosition(2, 20, "7")

@@ -3,8 +3,8 @@
 import pytest
 from tests.fakes.small_cluster import context, hosts, looking
 
-from kbpg.errors import Refused
-from kbpg.resources import first_primary
+from kbpg.common.errors import Refused
+from kbpg.steps.resources import first_primary
 
 
 @pytest.mark.parametrize(("limit", "lost"), [("db-1", ()), ("db-2", ("db-1", "db-3"))])

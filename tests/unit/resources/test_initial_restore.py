@@ -14,15 +14,15 @@ from kbpg.capabilities.backup.resources.initial_restore import (
     RestoredData,
     source_config_directory,
 )
+from kbpg.common.errors import Refused
 from kbpg.engine.compare import compare
 from kbpg.engine.model import Placed
-from kbpg.errors import Refused
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.on_host.backup.planner import Target
 from kbpg.on_host.codec import to_json
-from kbpg.resources.identity import is_disaster_recovery, restore_source_identifier
 from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.files import FileFact, FileState
+from kbpg.steps.resources.identity import is_disaster_recovery, restore_source_identifier
 
 CONTEXT, PATH, WHEN = context(), "/opt/keybuzz/kbpg/cluster.json", "2026-12-24T08:00:00+00:00"
 

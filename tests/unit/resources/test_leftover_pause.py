@@ -11,13 +11,13 @@ from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.small_cluster import PROXIES, context, knowing, looking, runtime
 
 from kbpg.cluster.pooler_pause import clear_leftover_pauses
+from kbpg.common.errors import NotConverged
 from kbpg.engine.compare import compare
 from kbpg.engine.model import Change, Placed, Runtime
-from kbpg.errors import NotConverged
-from kbpg.hosts.host import Output
-from kbpg.resources.patroni import NoLeftoverPgBouncerPause
+from kbpg.engine.transport.host import Output
 from kbpg.services.files import FileState
 from kbpg.services.state_file import PAUSE_STATE
+from kbpg.steps.resources.patroni import NoLeftoverPgBouncerPause
 
 CONTEXT = context()
 NOTE = PAUSE_STATE.fact(CONTEXT)

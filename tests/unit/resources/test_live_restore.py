@@ -16,14 +16,14 @@ from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.small_cluster import context, stage, step
 from tests.fakes.waiting import HANG_TIMEOUT
 
+from kbpg.common.errors import HostError, NotConverged
 from kbpg.engine.model import Impact, Runtime, Status
 from kbpg.engine.run import Run
-from kbpg.errors import HostError, NotConverged
-from kbpg.hosts.host import Output
-from kbpg.resources.live_restore import DaemonFile, DaemonFileFact, LiveRestore, revert_live_restore
+from kbpg.engine.transport.host import Output
 from kbpg.services.layout import SHUTDOWN_UNIT, host_paths
 from kbpg.services.machine import SystemFact
 from kbpg.services.templates import render, templates_directory
+from kbpg.steps.resources.live_restore import DaemonFile, DaemonFileFact, LiveRestore, revert_live_restore
 
 PATH, NOTE = "/etc/docker/daemon.json", "/opt/kbpg/live-restore.json"
 OURS = b'{\r\n  "log-driver": "journald",\r\n  "default-ulimits": {"nofile": {"Name": "nofile", "Hard": 9}}\r\n}\r\n'

@@ -6,14 +6,14 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context, knowing, runtime
 
+from kbpg.common.errors import NotConverged
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Placed
-from kbpg.errors import NotConverged
-from kbpg.hosts.host import Output
-from kbpg.resources.locales import ImageLocales, LocalesFact, is_same_locale, required_locales
+from kbpg.engine.transport.host import Output
 from kbpg.services.docker import Image, ImagesFact
 from kbpg.steps import s02_patroni
+from kbpg.steps.resources.locales import ImageLocales, LocalesFact, is_same_locale, required_locales
 
 NAMES = ("de_DE.UTF-8", "de_DE")
 RESOURCE = ImageLocales("image", "digest", NAMES)

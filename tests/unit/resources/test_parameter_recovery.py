@@ -4,9 +4,9 @@ import pytest
 from tests.fakes.small_cluster import context, looking
 
 from kbpg.cluster.startup import FailedStartsFact
-from kbpg.resources.parameter_recovery import StartupParameters, unapplied_parameters_fact
 from kbpg.services.patroni import ConfigFact, NodeFact, NodeStatus
 from kbpg.services.startup_log import startup_error
+from kbpg.steps.resources.parameter_recovery import StartupParameters, unapplied_parameters_fact
 
 FATAL = "FATAL:  could not map anonymous shared memory"
 

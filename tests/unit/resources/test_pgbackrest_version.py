@@ -11,7 +11,7 @@ from kbpg.capabilities.backup.resources.version import (
 )
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import CLUSTER
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.backup import TESTED_PGBACKREST
 from kbpg.services.machine import Disk, DiskFact
 

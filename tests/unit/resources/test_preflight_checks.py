@@ -16,14 +16,6 @@ from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import Placed, Status
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.load import parse
-from kbpg.resources.preflight import (
-    ListeningSocket,
-    PortsInUse,
-    Preflight,
-    RequiredPort,
-    excessive_clock_skew,
-    find_port_conflicts,
-)
 from kbpg.services.connectivity import ConnectivityFact
 from kbpg.services.data_directory import (
     DataState,
@@ -35,6 +27,14 @@ from kbpg.services.data_directory import (
 from kbpg.services.files import FileState
 from kbpg.services.machine import ClockOffset, Disk, DockerDaemon, Hardware, System, parse_docker_version
 from kbpg.services.volumes import MissingVolumesFact
+from kbpg.steps.resources.preflight import (
+    ListeningSocket,
+    PortsInUse,
+    Preflight,
+    RequiredPort,
+    excessive_clock_skew,
+    find_port_conflicts,
+)
 from kbpg.steps.s01_prepare import host_requirements
 
 HOSTS = """

@@ -17,11 +17,8 @@ import pytest
 from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.engine.facts import NotKnown, ShellFact
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import Output, ShellQuery
-from kbpg.resources.files import DataDirectory, DataDirectoryFact
-from kbpg.resources.preflight import ListeningSocket, PortsFact
-from kbpg.resources.system import SysctlFact
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.host import Output, ShellQuery
 from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.machine import (
     CAPABILITIES_SCRIPT,
@@ -33,6 +30,9 @@ from kbpg.services.machine import (
     DiskFact,
     SystemFact,
 )
+from kbpg.steps.resources.files import DataDirectory, DataDirectoryFact
+from kbpg.steps.resources.preflight import ListeningSocket, PortsFact
+from kbpg.steps.resources.system import SysctlFact
 
 T = TypeVar("T")
 SHELLS = [shell for shell in ("dash", "bash") if shutil.which(shell)]

@@ -8,10 +8,16 @@ import pytest
 from tests.fakes.small_cluster import context, knowing
 
 from kbpg.engine.context import Context
-from kbpg.hosts.host import Output
-from kbpg.resources.container import Container
-from kbpg.resources.preflight import ListeningSocket, PortsFact, PortsInUse, RequiredPort, find_port_conflicts
+from kbpg.engine.transport.host import Output
 from kbpg.steps import s03_haproxy, s04_pgbouncer
+from kbpg.steps.resources.container import Container
+from kbpg.steps.resources.preflight import (
+    ListeningSocket,
+    PortsFact,
+    PortsInUse,
+    RequiredPort,
+    find_port_conflicts,
+)
 from kbpg.steps.s01_prepare import host_requirements
 
 

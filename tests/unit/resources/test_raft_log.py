@@ -12,12 +12,12 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context, looking
 
 from kbpg.cluster.replicas import ReplicaInspector
+from kbpg.common.errors import HostError, NotConverged, Refused
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, NotConverged, Refused
+from kbpg.engine.transport.host import Output
 from kbpg.health import repair
 from kbpg.health.finding import Action, Repair
-from kbpg.hosts.host import Output
 from kbpg.operations import raft
 from kbpg.operations.raft import reset_raft_log
 from kbpg.services.checkpointer import NO_DEADLINE

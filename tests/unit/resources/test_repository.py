@@ -22,11 +22,11 @@ from kbpg.capabilities.backup.services.backup_state import BackupState, BackupSt
 from kbpg.capabilities.backup.services.pgbackrest import SecretsFact
 from kbpg.capabilities.backup.steps.backup_key import SameBackupKey
 from kbpg.capabilities.backup.steps.s07_backup import stages
+from kbpg.common.secret import Secret
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import Change
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.on_host.backup.catalog import OTHER_KEY
-from kbpg.secret import Secret
 from kbpg.services.layout import host_paths
 
 # The first bytes of a backup.info by pgBackRest 2.55.1, with this passphrase

@@ -13,7 +13,7 @@ from kbpg.capabilities.backup.resources.repository_order import LaggingRepositor
 from kbpg.capabilities.backup.services.pgbackrest import CONFIG_FILE, render_backup_files
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import CLUSTER
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.services.layout import Layout
 
 pytestmark = pytest.mark.external

@@ -7,9 +7,9 @@ from tests.unit.resources.test_resource_patroni import CONTEXT, GB, hardware, kn
 
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import CLUSTER
-from kbpg.resources.patroni import desired_configuration
 from kbpg.services.machine import DiskSizeFact
 from kbpg.services.temp_files import InitialTempFileLimitFact
+from kbpg.steps.resources.patroni import desired_configuration
 
 DATA = "/opt/keybuzz/postgres/data"
 

@@ -12,10 +12,10 @@ from tests.fakes.small_cluster import DATABASES, context, stage, step
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import Status
 from kbpg.engine.run import Run
-from kbpg.resources.files import File
-from kbpg.resources.identity import RemovedFile, initialization_facts, is_cluster_initialized
 from kbpg.services.data_directory import DataState
 from kbpg.services.files import FileState
+from kbpg.steps.resources.files import File
+from kbpg.steps.resources.identity import RemovedFile, initialization_facts, is_cluster_initialized
 
 CONTEXT = context()
 RECORD, DATA = (fact.key for _, fact in initialization_facts(CONTEXT)[:2])

@@ -17,13 +17,16 @@ from tests.fakes.shell_answers import answers_of
 from tests.fakes.small_cluster import context, knowing, runtime, stage, step
 from tests.fakes.waiting import HANG_TIMEOUT
 
+from kbpg.common.errors import HostError
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Change, Impact, Runtime, Status
 from kbpg.engine.run import Run
-from kbpg.errors import HostError
-from kbpg.hosts.host import Output
-from kbpg.resources.container import (
+from kbpg.engine.transport.host import Output
+from kbpg.services.docker import ContainersFact, Image, ImagesFact
+from kbpg.services.files import FileFact, combined_digest
+from kbpg.services.machine import DockerDaemon, SystemFact
+from kbpg.steps.resources.container import (
     Container,
     ContainerConfiguration,
     ContainerSpec,
@@ -34,10 +37,7 @@ from kbpg.resources.container import (
     read_log_tail,
     run_command_from_inspect,
 )
-from kbpg.resources.files import File
-from kbpg.services.docker import ContainersFact, Image, ImagesFact
-from kbpg.services.files import FileFact, combined_digest
-from kbpg.services.machine import DockerDaemon, SystemFact
+from kbpg.steps.resources.files import File
 
 IMAGE, INPUTS = "app:latest", "a1b2c3d4e5f6" * 5 + "0000"
 SPEC = ContainerSpec(

@@ -15,16 +15,16 @@ from tests.fakes.shell_answers import answers_of
 from tests.fakes.small_cluster import ValueFact, answer_value, context, put, stage, step
 from tests.fakes.waiting import HANG_TIMEOUT
 
+from kbpg.common.errors import NotConverged
 from kbpg.engine.compare import compare
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact
 from kbpg.engine.model import ABSENT, Impact, Placed, Resource, Status
 from kbpg.engine.run import Run
-from kbpg.errors import NotConverged
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import Output
-from kbpg.resources.files import Directory, DirectoryFact, File
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.host import Output
 from kbpg.services.files import SECRET_DIGEST_KEY, FileFact, FileState, content_digest
 from kbpg.steps.node import CertificateFile
+from kbpg.steps.resources.files import Directory, DirectoryFact, File
 
 PATH = "/opt/app/app.conf"
 MARKER = "/opt/app/loaded"

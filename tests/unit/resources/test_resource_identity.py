@@ -10,15 +10,15 @@ from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.small_cluster import context, knowing, runtime, stage, step
 
+from kbpg.common.errors import Refused
 from kbpg.engine.compare import compare
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import Placed, Status
 from kbpg.engine.run import Run
-from kbpg.errors import Refused
-from kbpg.resources.identity import HostClaim, NoExistingCluster, RecordedSystemIdentifier
 from kbpg.services.data_directory import DataFact, DataState, ownership_record_path, parse_json_object
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.patroni import NodeFact
+from kbpg.steps.resources.identity import HostClaim, NoExistingCluster, RecordedSystemIdentifier
 
 PATH = "/opt/keybuzz/kbpg/cluster.json"
 MINE, OTHER = "7711358168570589216", "1234567890123456789"

@@ -13,13 +13,13 @@ from tests.fakes.fake_docker import docker, image, with_docker
 from tests.fakes.fake_host import FakeHost, UnsupportedByFake
 from tests.fakes.small_cluster import DATABASES, context, stage, step
 
+from kbpg.common.errors import CommandFailed, HostError, KbpgError
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.model import CONTROLLER, Placed, Status
 from kbpg.engine.run import Run
-from kbpg.errors import CommandFailed, HostError, KbpgError
-from kbpg.hosts.host import Output
-from kbpg.resources.image import SWAP_TAGS_SCRIPT, Images, ImageSpec
+from kbpg.engine.transport.host import Output
 from kbpg.services.docker import Image, ImagesFact
+from kbpg.steps.resources.image import SWAP_TAGS_SCRIPT, Images, ImageSpec
 
 ONE = ImageSpec(
     "one:latest", "1" * 64, lambda: {"b.txt": b"two", "Dockerfile": b"FROM x\n"}, ("--network", "host")
@@ -382,7 +382,7 @@ def test_missing_images_are_reported_per_host() -> None:
 
 def planned(scenario, monkeypatch):
     """Return the warnings of a plan, in which no builder reaches a registry."""
-    monkeypatch.setattr("kbpg.resources.image.unreachable_sources", lambda *_: ["debian: no such host"])
+    monkeypatch.setattr("kbpg.steps.resources.image.unreachable_sources", lambda *_: ["debian: no such host"])
     run = Run(scenario.context, scenario.hosts, scenario.controller)
     (outcome,) = run.plan([step(stage((CONTROLLER, Images("all", (ONE, TWO), DATABASES))))]).outcomes
     assert outcome.status is Status.DIFFERS
@@ -396,7 +396,9 @@ def test_plan_warns_about_sources_the_builder_cannot_fetch(monkeypatch, on, name
 
 
 def test_plan_names_a_rate_limit(monkeypatch):
-    monkeypatch.setattr("kbpg.resources.image.unreachable_sources", lambda *_: ["debian: toomanyrequests"])
+    monkeypatch.setattr(
+        "kbpg.steps.resources.image.unreachable_sources", lambda *_: ["debian: toomanyrequests"]
+    )
     scenario = Scenario()
     run = Run(scenario.context, scenario.hosts, scenario.controller)
     (outcome,) = run.plan([step(stage((CONTROLLER, Images("all", (ONE, TWO), DATABASES))))]).outcomes

@@ -25,15 +25,22 @@ from tests.fakes.small_cluster import CREDENTIALS, DATABASES, HOSTS, context, kn
 
 from kbpg.cluster import restart
 from kbpg.cluster.patroni_change import PatroniRefused, request_patroni_change
+from kbpg.common.errors import HostError
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown
 from kbpg.engine.model import CLUSTER, Change, Impact, Placed, Runtime
-from kbpg.errors import HostError
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.load import parse
 from kbpg.inventory.services import Timers
-from kbpg.resources.patroni import (
+from kbpg.services import patroni as patroni_service
+from kbpg.services import postgres
+from kbpg.services.docker import DB_CONTAINERS, LABEL_SMALLEST_TTL
+from kbpg.services.machine import DiskSizeFact, Hardware, HardwareFact, minimum_hardware
+from kbpg.services.patroni import ConfigFact, NodeFact
+from kbpg.services.raft import RaftFact
+from kbpg.services.templates import render, templates_directory
+from kbpg.steps.resources.patroni import (
     DynamicConfig,
     PendingRestart,
     PrimarySettings,
@@ -42,13 +49,6 @@ from kbpg.resources.patroni import (
     desired_configuration,
     flatten_config,
 )
-from kbpg.services import patroni as patroni_service
-from kbpg.services import postgres
-from kbpg.services.docker import DB_CONTAINERS, LABEL_SMALLEST_TTL
-from kbpg.services.machine import DiskSizeFact, Hardware, HardwareFact, minimum_hardware
-from kbpg.services.patroni import ConfigFact, NodeFact
-from kbpg.services.raft import RaftFact
-from kbpg.services.templates import render, templates_directory
 
 CONTEXT = context()
 NODE, CONFIG = NodeFact(8008), ConfigFact(8008)
@@ -386,7 +386,7 @@ def test_undo_waits_for_a_primary(monkeypatch: pytest.MonkeyPatch) -> None:
     )
     sent = []
     monkeypatch.setattr(
-        "kbpg.resources.patroni.patch_dynamic_config", lambda runtime, *asked: sent.append(asked)
+        "kbpg.steps.resources.patroni.patch_dynamic_config", lambda runtime, *asked: sent.append(asked)
     )
     undo = DynamicConfig(CONTEXT).prepare_undo(runtime, change)
     assert undo
@@ -581,7 +581,7 @@ def fixed(patroni: Patroni, config: dict[str, Any], looks: Sequence[Mapping[str,
     looking = Looking(answers(config), looks)
     there = looking.runtime(CLUSTER, scenario(patroni))
     change = Change(resource.have(there.facts), resource.want(there.facts))
-    with patch("kbpg.resources.patroni.require_startable"):
+    with patch("kbpg.steps.resources.patroni.require_startable"):
         resource.fix(there, change)
     return looking
 
@@ -631,7 +631,7 @@ def test_reload_timeout_is_not_an_error(patroni: Patroni, monkeypatch: pytest.Mo
     """A value that is only written differently causes no reload. The comparison afterwards decides."""
     monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
     monkeypatch.setattr(
-        "kbpg.resources.patroni.RELOAD_MARGIN", -2.0 * CONTEXT.inventory.timers.loop_wait + 0.05
+        "kbpg.steps.resources.patroni.RELOAD_MARGIN", -2.0 * CONTEXT.inventory.timers.loop_wait + 0.05
     )
     config = right()
     config["postgresql"]["parameters"]["work_mem"] = "1GB"

@@ -6,11 +6,11 @@ import pytest
 from tests.fakes.small_cluster import HOSTS, context
 from tests.unit.resources.test_resource_sql import LEADER, Statements, compared, fix, statements
 
-from kbpg.errors import InventoryError
+from kbpg.common.errors import InventoryError
 from kbpg.inventory.load import parse
-from kbpg.resources.databases import PublicPrivileges
-from kbpg.resources.roles import SessionDefaults, role_settings
 from kbpg.steps import s05_pgvector
+from kbpg.steps.resources.databases import PublicPrivileges
+from kbpg.steps.resources.roles import SessionDefaults, role_settings
 
 __all__ = ["statements"]
 

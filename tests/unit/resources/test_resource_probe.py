@@ -8,11 +8,11 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import CountingHost, Value, ValueFact, context, hosts, put, stage, step
 
+from kbpg.common.errors import ConnectionLost, NotConverged
 from kbpg.engine.facts import Fact, Facts
 from kbpg.engine.model import Status
 from kbpg.engine.run import Run
-from kbpg.errors import ConnectionLost, NotConverged
-from kbpg.resources.probe import Probe
+from kbpg.steps.resources.probe import Probe
 
 A, B = ValueFact("a"), ValueFact("b")
 

@@ -16,30 +16,30 @@ from tests.fakes.steps import ALL_STEPS
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli import output
 from kbpg.cli.output import plan_to_json
+from kbpg.common.errors import NotConverged, Refused
 from kbpg.credentials import scram
 from kbpg.credentials.model import ExtraSecrets, generate
 from kbpg.engine.compare import Comparison, Report, ResourceOutcome, compare
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactStore, SqlFact
 from kbpg.engine.model import ABSENT, CLUSTER, Placed, Resource, Status
-from kbpg.errors import NotConverged, Refused
-from kbpg.hosts.host import Reader
-from kbpg.hosts.sql import Login
+from kbpg.engine.transport.host import Reader
+from kbpg.engine.transport.sql import Login
 from kbpg.inventory.load import parse
-from kbpg.resources.databases import Database, UnmanagedObjects
-from kbpg.resources.grants import (
+from kbpg.services.data_directory import DataFact, DataState
+from kbpg.services.files import FileFact
+from kbpg.services.patroni import NodeFact
+from kbpg.steps import s05_pgvector
+from kbpg.steps.resources.databases import Database, UnmanagedObjects
+from kbpg.steps.resources.grants import (
     DatabaseGrant,
     OwnerAccess,
     SchemaGrant,
     privileges_in_version,
     table_creator_roles,
 )
-from kbpg.resources.identity import initialization_facts
-from kbpg.resources.roles import ManagedRole, Membership, PasswordKnown
-from kbpg.services.data_directory import DataFact, DataState
-from kbpg.services.files import FileFact
-from kbpg.services.patroni import NodeFact
-from kbpg.steps import s05_pgvector
+from kbpg.steps.resources.identity import initialization_facts
+from kbpg.steps.resources.roles import ManagedRole, Membership, PasswordKnown
 
 TEXT = """
 cluster: {name: kb}
@@ -98,7 +98,7 @@ def statements(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         assert (reader.name, login.user) == (LEADER, "kb_admin")
         seen.extend(f"{login.database}: {statement.as_string(None)}" for statement in given)
 
-    monkeypatch.setattr("kbpg.hosts.sql.execute", execute)
+    monkeypatch.setattr("kbpg.engine.transport.sql.execute", execute)
     return seen
 
 

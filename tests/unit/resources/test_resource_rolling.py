@@ -17,21 +17,21 @@ from kbpg.cluster.assessment.queries import PostgresFact, PostgresStatus, Replic
 from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.cluster.restart import MendingFact
 from kbpg.cluster.switchover import SwitchoverResult
+from kbpg.common.errors import ConnectionLost, HostError, NotConverged
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown
 from kbpg.engine.model import Impact, Runtime
-from kbpg.errors import ConnectionLost, HostError, NotConverged
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.load import parse
-from kbpg.resources import rolling
-from kbpg.resources.parameter_recovery import unapplied_parameters_fact
-from kbpg.resources.patroni import PrimarySettings
-from kbpg.resources.rolling import OneNodeAtATime, RestartOrder
 from kbpg.services.consensus import consensus_store
 from kbpg.services.host_probes import ProbesFact
 from kbpg.services.node_work import NodeWorkFact
 from kbpg.services.patroni import ConfigFact, NodeFact, NodeStatus, StreamingReplica
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.raft import RaftFact
+from kbpg.steps.resources import rolling
+from kbpg.steps.resources.parameter_recovery import unapplied_parameters_fact
+from kbpg.steps.resources.patroni import PrimarySettings
+from kbpg.steps.resources.rolling import OneNodeAtATime, RestartOrder
 
 CONTEXT = context()
 NODE = NodeFact(8008)

@@ -10,21 +10,21 @@ from psycopg.sql import SQL, Composed
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context, knowing, runtime
 
+from kbpg.common.errors import HostError, NotConverged
+from kbpg.common.secret import Secret
 from kbpg.credentials import scram
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.facts import Fact, NotKnown
 from kbpg.engine.model import ABSENT, CLUSTER, Placed, Resource
-from kbpg.errors import HostError, NotConverged
-from kbpg.hosts.host import Reader
-from kbpg.hosts.sql import Login
-from kbpg.resources.databases import Database, Extension, PrimaryResource, Role, Schema
-from kbpg.resources.roles import AuthQuery, NoPasswordsInStatStatements
-from kbpg.resources.versions import RecordedVersions, VersionsRecordedBeforeUpdate
-from kbpg.secret import Secret
+from kbpg.engine.transport.host import Reader
+from kbpg.engine.transport.sql import Login
 from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.services.templates import render
 from kbpg.steps import s02_patroni
+from kbpg.steps.resources.databases import Database, Extension, PrimaryResource, Role, Schema
+from kbpg.steps.resources.roles import AuthQuery, NoPasswordsInStatStatements
+from kbpg.steps.resources.versions import RecordedVersions, VersionsRecordedBeforeUpdate
 
 CONTEXT = context()
 NODE = NodeFact(CONTEXT.inventory.ports.patroni)
@@ -71,7 +71,7 @@ class Statements:
 @pytest.fixture
 def statements(monkeypatch: pytest.MonkeyPatch) -> Statements:
     found = Statements()
-    monkeypatch.setattr("kbpg.hosts.sql.execute", found.execute)
+    monkeypatch.setattr("kbpg.engine.transport.sql.execute", found.execute)
     return found
 
 
@@ -391,7 +391,7 @@ def test_failure_to_record_previous_versions_does_not_block_the_update(
     def full(*_: object) -> None:
         raise HostError(LEADER, "no space left on device")
 
-    monkeypatch.setattr("kbpg.hosts.sql.execute", full)
+    monkeypatch.setattr("kbpg.engine.transport.sql.execute", full)
     resource = VersionsRecordedBeforeUpdate(CONTEXT)
     fix(resource, ran("16.11", None))
     assert compared(resource, ran("16.11", None)).change is None

@@ -9,10 +9,10 @@ from kbpg.credentials import scram
 from kbpg.engine.compare import compare
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import CLUSTER, Placed
-from kbpg.hosts.sql import NO_LOGGING_SETTINGS
-from kbpg.resources.patroni import NotPaused
-from kbpg.resources.roles import REWIND_FUNCTIONS, RewindPrivileges, SuperuserAccess
+from kbpg.engine.transport.sql import NO_LOGGING_SETTINGS
 from kbpg.services.patroni import NodeFact, NodeStatus
+from kbpg.steps.resources.patroni import NotPaused
+from kbpg.steps.resources.roles import REWIND_FUNCTIONS, RewindPrivileges, SuperuserAccess
 
 CONTEXT = context("ports: {postgresql: 5440}\n")
 NODE = NodeFact(8008)

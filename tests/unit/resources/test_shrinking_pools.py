@@ -9,12 +9,12 @@ from tests.fakes.two_sites import write_inventories
 
 from kbpg.engine.compare import compare
 from kbpg.inventory.load import load
-from kbpg.resources.shrinking_pools import ShrunkPools, lower_database_limits
 from kbpg.services.docker import PROXY_CONTAINERS
 from kbpg.services.files import FileState
 from kbpg.services.patroni import ConfigFact
 from kbpg.services.templates import render
 from kbpg.steps import s04_pgbouncer
+from kbpg.steps.resources.shrinking_pools import ShrunkPools, lower_database_limits
 
 DATABASES = "databases:\n" + "".join(f"  - name: shop{n}\n" for n in range(50))
 BEFORE = context(DATABASES + "pgbouncer: {shared_connections: 2000}\n")

@@ -9,7 +9,7 @@ from kbpg.capabilities.cdc import slot_operations as cluster
 from kbpg.capabilities.cdc import slot_resources as resource
 from kbpg.capabilities.cdc.slot_operations import ClusterSlots
 from kbpg.capabilities.cdc.slots import NodeSlots, SlotState, lost_slots_config, permanent_slots
-from kbpg.errors import Refused
+from kbpg.common.errors import Refused
 
 CONTEXT = context("databases: [{name: keybuzz, slots: [{name: orders}]}]\n")
 WITH_SLOT = NodeSlots({"orders": SlotState("orders", "keybuzz", "pgoutput", False, True, 0, 0, None)}, (1, 5))

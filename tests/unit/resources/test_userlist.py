@@ -11,20 +11,20 @@ from tests.fakes.fake_docker import listed
 from tests.fakes.shell_answers import answers_of
 from tests.fakes.small_cluster import DATABASES, context
 
+from kbpg.common.errors import NotConverged
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import ABSENT, Change
-from kbpg.errors import NotConverged
-from kbpg.resources.userlist import (
+from kbpg.services.files import FileState, content_digest
+from kbpg.services.patroni import NodeFact, NodeStatus
+from kbpg.services.sql_facts import RolesFact
+from kbpg.steps.resources.userlist import (
     UNMATCHABLE_VERIFIER,
     AuthUserEntry,
     Userlist,
     UserlistFact,
     UserlistVerifiers,
 )
-from kbpg.services.files import FileState, content_digest
-from kbpg.services.patroni import NodeFact, NodeStatus
-from kbpg.services.sql_facts import RolesFact
 
 PROXY = "px-1"
 OWN = b'"pgbouncer_auth" "five-pgbouncer-password"\n'

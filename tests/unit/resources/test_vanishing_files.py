@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from kbpg.resources.files import other_owner_test
+from kbpg.steps.resources.files import other_owner_test
 
 pytestmark = pytest.mark.external
 

@@ -11,7 +11,7 @@ import yaml
 from tests.fakes.small_cluster import HOSTS, context
 
 from kbpg.capabilities.monitoring.alertmanager import mask_secrets, render_alertmanager_config
-from kbpg.errors import UsageError
+from kbpg.common.errors import UsageError
 from kbpg.inventory.load import parse
 
 FILE = """\

@@ -3,7 +3,7 @@
 import pytest
 from tests.fakes.small_cluster import context
 
-from kbpg.hosts.controller import LocalHost
+from kbpg.engine.transport.controller import LocalHost
 from kbpg.services.build_access import unreachable_sources
 
 pytestmark = pytest.mark.external

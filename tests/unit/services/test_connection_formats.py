@@ -12,8 +12,8 @@ import pytest
 import yaml
 from psycopg.conninfo import conninfo_to_dict
 
-from kbpg.errors import UsageError
-from kbpg.secret import Secret
+from kbpg.common.errors import UsageError
+from kbpg.common.secret import Secret
 from kbpg.services.connection_strings import FAST_DETECTION_FORMATS, FORMATS, Endpoint
 
 AWKWARD = "p@s:s/w%o#r d'q\"b\\cé$HOME`x <%= 1 %> ${HOME} ;&+*!"

@@ -9,8 +9,8 @@ import pytest
 from tests.fakes.pki_scenario import Store
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.trust import Trust
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.trust import Trust
 from kbpg.services.etcd import reaches_peer
 
 

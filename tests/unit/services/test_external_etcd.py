@@ -9,15 +9,13 @@ import pytest
 import yaml
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context, hosts, knowing
 
+from kbpg.common.errors import CredentialsError, InventoryError, Refused, UsageError
+from kbpg.common.secret import Secret
 from kbpg.credentials import certificates
 from kbpg.credentials.external_services import load_etcd_certificates
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.gather import make_cluster_runtime
-from kbpg.errors import CredentialsError, InventoryError, Refused, UsageError
 from kbpg.operations.consensus import store_operations
-from kbpg.resources.external_etcd import ExternalEtcdKeys
-from kbpg.resources.preflight import data_directory_fact, patroni_node_fact
-from kbpg.secret import Secret
 from kbpg.services.consensus_record import ConsensusRecord, record_facts, with_store
 from kbpg.services.data_directory import DataState
 from kbpg.services.external_etcd import (
@@ -31,6 +29,8 @@ from kbpg.services.files import FileState
 from kbpg.services.patroni import NodeStatus
 from kbpg.services.running_config import _parse_secrets_file
 from kbpg.steps.node import patroni_container_spec, render_patroni_config, render_patroni_secrets
+from kbpg.steps.resources.external_etcd import ExternalEtcdKeys
+from kbpg.steps.resources.preflight import data_directory_fact, patroni_node_fact
 
 VIEW = ExternalEtcdView(None, True, 2, 9, 0, {})
 HTTPS = "https://192.0.2.31:2379"

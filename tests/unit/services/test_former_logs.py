@@ -15,7 +15,7 @@ from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Runtime
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.on_host.log_parsing.lines import LineSplitter
 from kbpg.operations.logs.transfer import LogRequest
 from kbpg.services import saved_logs

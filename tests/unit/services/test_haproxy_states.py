@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kbpg.engine.facts import NotKnown
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.services.haproxy import CheckedFact
 
 HEAD = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_check_status srv_check_result\n"

@@ -8,7 +8,7 @@ from tests.fakes.two_sites import write_inventories
 from kbpg.capabilities.monitoring import heartbeat
 from kbpg.capabilities.monitoring.alertmanager import render_alertmanager_config
 from kbpg.capabilities.monitoring.prometheus import render_prometheus_files
-from kbpg.errors import InventoryError, UsageError
+from kbpg.common.errors import InventoryError, UsageError
 from kbpg.inventory.load import load
 
 

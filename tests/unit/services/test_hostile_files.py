@@ -36,16 +36,16 @@ from tests.fakes.hostile_scenario import (
     transports,
 )
 
+from kbpg.common.errors import InventoryError
 from kbpg.credentials.model import PASSWORDS, Credentials
-from kbpg.errors import InventoryError
-from kbpg.hosts.trust import TlsState
+from kbpg.drills.lab.docker import LabHost
+from kbpg.drills.lab.images import BuildSettings
+from kbpg.drills.lab.lab import render_inventory
+from kbpg.engine.transport.trust import TlsState
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
-from kbpg.lab.docker import LabHost
-from kbpg.lab.images import BuildSettings
-from kbpg.lab.lab import render_inventory
 from kbpg.services import patroni, postgres
 from kbpg.services.templates import render
 

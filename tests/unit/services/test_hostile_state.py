@@ -15,10 +15,10 @@ from tests.unit.cli.test_outdated_files import read_file
 from kbpg.capabilities.backup.services.restore_state import Cutover, DamagedRestoreState, cutovers_by_host
 from kbpg.capabilities.migration.services.state import Import, Side, Upgrade, find_import, find_upgrade
 from kbpg.cli.host_removal import _name_unlisted_hosts
-from kbpg.errors import Refused
+from kbpg.cluster.records import applied
+from kbpg.cluster.records.snapshot import all_values, take_snapshot
+from kbpg.common.errors import Refused
 from kbpg.operations.recover.key_files import recover_certificates
-from kbpg.records import applied
-from kbpg.records.snapshot import all_values, take_snapshot
 from kbpg.services import membership
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.haproxy import ConfiguredServersFact

@@ -7,15 +7,15 @@ from tests.fakes.small_cluster import context
 from tests.unit.inventory.test_layouts import inventory
 
 from kbpg.engine.facts import Facts, FactStore
-from kbpg.hosts.address_book import FILE_NAME, read_address_book, update_address_book
-from kbpg.hosts.trust import TlsState
+from kbpg.engine.transport.address_book import FILE_NAME, read_address_book, update_address_book
+from kbpg.engine.transport.trust import TlsState
 from kbpg.inventory.hosts import HostSsh
-from kbpg.resources.new_servers import add_new_hosts, find_new_hosts
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.membership import UnlistedHost, find_unlisted_hosts, membership_facts
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.templates import render
 from kbpg.steps.node import render_patroni_config
+from kbpg.steps.resources.new_servers import add_new_hosts, find_new_hosts
 
 
 def unlisted_hosts(before, after, partners=()):

@@ -14,11 +14,12 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context, stage, step
 from tests.fakes.waiting import HANG_TIMEOUT
 
+from kbpg.common.errors import KbpgError
 from kbpg.engine.model import Impact, Status
 from kbpg.engine.run import Run
-from kbpg.errors import KbpgError
-from kbpg.hosts.host import Output
-from kbpg.resources.container import (
+from kbpg.engine.transport.host import Output
+from kbpg.services.docker import ContainersFact
+from kbpg.steps.resources.container import (
     Container,
     ContainerConfiguration,
     ContainerSpec,
@@ -26,7 +27,6 @@ from kbpg.resources.container import (
     MemoryLimit,
     format_memory_limit,
 )
-from kbpg.services.docker import ContainersFact
 
 MB, GB = 1 << 20, 1 << 30
 IMAGE, INPUTS = "app:latest", "a1b2c3d4e5f6" * 5 + "0000"

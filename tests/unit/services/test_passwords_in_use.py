@@ -10,11 +10,12 @@ import pytest
 
 from kbpg.capabilities.backup.services.pgbackrest import SecretsFact
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.common.errors import CredentialsError
+from kbpg.common.secret import Secret
 from kbpg.credentials.file import ParsedCredentialsFile, parse
 from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets
 from kbpg.engine.facts import NotKnown
-from kbpg.errors import CredentialsError
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.load import parse as parse_inventory
 from kbpg.operations.password_adoption import (
     HostPasswords,
@@ -23,7 +24,6 @@ from kbpg.operations.password_adoption import (
     read_passwords_from_hosts,
     with_adopted_passwords,
 )
-from kbpg.secret import Secret
 from kbpg.services.files import NOT_FOUND_STATUS
 from kbpg.services.running_config import PatroniInUseFact, PoolerInUseFact, RunningPatroniConfig
 

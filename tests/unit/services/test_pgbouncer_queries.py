@@ -5,7 +5,7 @@ import re
 import pytest
 from tests.fakes.small_cluster import context
 
-from kbpg.hosts.trust import TlsState
+from kbpg.engine.transport.trust import TlsState
 from kbpg.services.templates import render
 
 

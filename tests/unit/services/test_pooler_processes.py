@@ -9,10 +9,10 @@ from tests.fakes.small_cluster import context, runtime
 
 from kbpg.cluster.assessment.reader import _parse_pools
 from kbpg.cluster.pooler_pause import PoolerPause
+from kbpg.common.errors import HostError
 from kbpg.engine.facts import NotKnown
-from kbpg.errors import HostError
-from kbpg.hosts import sql
-from kbpg.hosts.trust import TlsState
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.trust import TlsState
 from kbpg.inventory.pooler_processes import MAX_PGBOUNCER_PROCESSES
 from kbpg.operations.client_certificates import _disconnect_clients
 from kbpg.operations.password_verification import log_in_to_pools

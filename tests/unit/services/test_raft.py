@@ -27,9 +27,9 @@ from cryptography.fernet import Fernet
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.waiting import HANG_TIMEOUT
 
+from kbpg.common.secret import Secret
 from kbpg.engine.facts import FactStore, NotKnown
 from kbpg.engine.gather import gather
-from kbpg.secret import Secret
 from kbpg.services import raft
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.raft import RaftFact

@@ -11,11 +11,11 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 from tests.fakes.small_cluster import context
 
-from kbpg.errors import CommandFailed
-from kbpg.hosts.controller import LocalHost
-from kbpg.resources.image import ImageSpec, build_image
+from kbpg.common.errors import CommandFailed
+from kbpg.engine.transport.controller import LocalHost
 from kbpg.services.build_access import unreachable_sources
 from kbpg.services.registry import manifest_url, rate_limit_hint
+from kbpg.steps.resources.image import ImageSpec, build_image
 
 HUB = "https://registry-1.docker.io/v2"
 INDEX_TYPE = "application/vnd.oci.image.index.v1+json"

@@ -12,7 +12,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from jinja2 import UndefinedError
 
-from kbpg.secret import Secret
+from kbpg.common.secret import Secret
 from kbpg.services import templates as render
 
 ODD = "a'b\"c$d\\e%f@g:h/i ü€😀;#{{ x }}\x85\u2028\ufeff"

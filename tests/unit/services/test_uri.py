@@ -16,10 +16,10 @@ from hypothesis import strategies as st
 from psycopg.conninfo import conninfo_to_dict
 from tests.fakes.waiting import HANG_TIMEOUT
 
+from kbpg.common.secret import Secret
 from kbpg.credentials.model import Credentials, ExtraSecrets, generate
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import Inventory
-from kbpg.secret import Secret
 from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
 
 TRICKY = "a'b\"c$d\\e%f@g:h/i ü"

@@ -21,15 +21,15 @@ from tests.fakes.troubled_cluster import (
 )
 from tests.unit.cli.conftest import CREDENTIALS, DATABASES, PASSWORD, PROXIES
 
-from kbpg import needs
 from kbpg.capabilities.backup.services.restore_state import Cutover
 from kbpg.capabilities.migration.services import state as upgrade_state
 from kbpg.capabilities.sites.state import SiteReport
+from kbpg.common.errors import HostError
 from kbpg.credentials import ca_replacement
 from kbpg.credentials.certificates import pki_for_inventory
-from kbpg.errors import HostError
+from kbpg.engine import needs
+from kbpg.engine.needs import Access, Situation
 from kbpg.inventory.load import load
-from kbpg.needs import Access, Situation
 from kbpg.services.consensus_record import ConsensusRecord
 
 pytestmark = pytest.mark.slow

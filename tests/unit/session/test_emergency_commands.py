@@ -5,8 +5,8 @@ from unittest.mock import Mock
 import pytest
 from tests.fakes.troubled_cluster import TroubledCluster
 
+from kbpg.common.errors import Refused
 from kbpg.engine.lock import HostLocks
-from kbpg.errors import Refused
 
 EMERGENCIES = ("failover --to db-2", "failover fence", "consensus rebuild", "reinit --host db-2", "resume")
 ROUTINE = ("backup", "backup check", "switchover", "upgrade finish")

@@ -2,7 +2,7 @@
 
 from tests.fakes.shortcuts import REAL_SCRYPT
 
-from kbpg.records.applied import AppliedRecord
+from kbpg.cluster.records.applied import AppliedRecord
 
 
 def test_a_fingerprint_matches_those_that_the_hosts_have_stored(monkeypatch):

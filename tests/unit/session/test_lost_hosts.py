@@ -12,13 +12,13 @@ from kbpg.capabilities.backup.services.pgbackrest import SecretsFact
 from kbpg.capabilities.backup.steps.backup_key import SameBackupKey
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.diagnose import REPAIR_NEEDS, require_safe_action
+from kbpg.cli.session import open_session
+from kbpg.common.errors import Refused
 from kbpg.engine.context import Scope
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.options import Options
-from kbpg.errors import Refused
 from kbpg.health.finding import Action
-from kbpg.session import open_session
 
 pytestmark = pytest.mark.slow
 

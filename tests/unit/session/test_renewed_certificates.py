@@ -12,15 +12,15 @@ from tests.fakes.small_cluster import HOSTS
 
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.plan import PLAN_NEEDS
+from kbpg.cli.session import open_session
 from kbpg.credentials import certificates
 from kbpg.credentials.certificate_store import load
 from kbpg.credentials.renewal import all_leaves, due_certificates, renew_due_certificates
+from kbpg.engine.needs import READ_ALL_HOSTS, READ_FOR_DIAGNOSIS, Situation
 from kbpg.engine.options import Options
+from kbpg.engine.transport.reconnecting import ReconnectingHosts
+from kbpg.engine.transport.trust import Trust
 from kbpg.health import batch
-from kbpg.hosts.reconnecting import ReconnectingHosts
-from kbpg.hosts.trust import Trust
-from kbpg.needs import READ_ALL_HOSTS, READ_FOR_DIAGNOSIS, Situation
-from kbpg.session import open_session
 
 NOW = datetime.now(UTC)
 

@@ -23,13 +23,9 @@ from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.plan import PLAN_NEEDS
-from kbpg.credentials import certificate_store
-from kbpg.credentials.certificate_store import StoredCertificates, write
-from kbpg.credentials.certificates import pki_for_inventory
-from kbpg.engine.context import Context
-from kbpg.engine.options import Options
-from kbpg.engine.preparation import Preparation
-from kbpg.errors import (
+from kbpg.cli.session import UserInteraction, open_session, read_context
+from kbpg.cli.session.threads import close_on_interrupt
+from kbpg.common.errors import (
     AccessDenied,
     ConnectionLost,
     CredentialsError,
@@ -40,12 +36,16 @@ from kbpg.errors import (
     Unreachable,
     UsageError,
 )
-from kbpg.hosts.host import Output, Writer
+from kbpg.credentials import certificate_store
+from kbpg.credentials.certificate_store import StoredCertificates, write
+from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.engine.context import Context
+from kbpg.engine.needs import READ_ALL_HOSTS, READ_FOR_DIAGNOSIS, READ_LOST_FILES, Access, Needs, Situation
+from kbpg.engine.options import Options
+from kbpg.engine.preparation import Preparation
+from kbpg.engine.transport.host import Output, Writer
 from kbpg.inventory.load import load
-from kbpg.needs import READ_ALL_HOSTS, READ_FOR_DIAGNOSIS, READ_LOST_FILES, Access, Needs, Situation
 from kbpg.services.files import NOT_FOUND_STATUS, FileFact
-from kbpg.session import UserInteraction, open_session, read_context
-from kbpg.session.threads import close_on_interrupt
 from kbpg.steps.s00_credentials import StoredFact
 
 NAMES = ("db-1", "db-2", "db-3", "proxy-1")
@@ -164,7 +164,7 @@ def test_invalid_local_files_fail_before_any_connection(
     def connect(*args: object, **more: object) -> None:
         raise AssertionError("a connection was opened")
 
-    monkeypatch.setattr("kbpg.hosts.ssh.connect", connect)
+    monkeypatch.setattr("kbpg.engine.transport.ssh.connect", connect)
     options = write_inventory(tmp_path, UNUSED)
     (tmp_path / "credentials").mkdir()
     (tmp_path / "credentials/postgres.env").write_text("POSTGRES_SUPERUSER=kb_admin\n")
@@ -201,7 +201,7 @@ def test_error_caused_by_a_lost_connection_is_reported_as_connection_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = FakeHost("db-1", answers={FileFact: lambda host, fact: Output(NOT_FOUND_STATUS, "")})
-    monkeypatch.setattr("kbpg.session.opening.connect_all", lambda *args: ({"db-1": host}, {}))
+    monkeypatch.setattr("kbpg.cli.session.opening.connect_all", lambda *args: ({"db-1": host}, {}))
     for host.ended in (None, ConnectionLost("db-1", "the SSH connection was lost")):
         error = HostError("db-1", "could not pause PgBouncer")
         with (
@@ -271,7 +271,7 @@ def test_reachable_hosts_are_still_checked_when_another_host_fails(
             assert not any(host.closed.is_set() for host in hosts.values())
             return ["db-1: too little memory"]
 
-    monkeypatch.setattr("kbpg.hosts.ssh.connect", connect)
+    monkeypatch.setattr("kbpg.engine.transport.ssh.connect", connect)
     options = write_inventory(tmp_path, UNUSED)
     with (
         pytest.raises(AccessDenied) as caught,

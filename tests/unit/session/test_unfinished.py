@@ -30,16 +30,16 @@ from kbpg.capabilities.backup.services.restore_state import (
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.access import ISSUE_NEEDS
 from kbpg.cli.install import STEP_NEEDS
+from kbpg.cli.session import UserInteraction, open_session, read_context
+from kbpg.cli.session.unfinished import list_workflows
+from kbpg.common.errors import HostError, KbpgError
 from kbpg.drills import host_faults, undo
 from kbpg.drills.undo import UndoKind, UndoPlan, UndoStep
+from kbpg.engine.needs import READ_REACHABLE_HOSTS, Needs
 from kbpg.engine.options import Options
-from kbpg.errors import HostError, KbpgError
-from kbpg.hosts.host import Output
-from kbpg.needs import READ_REACHABLE_HOSTS, Needs
+from kbpg.engine.transport.host import Output
 from kbpg.on_host.backup.messages import HoldsLeaderLock
 from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, RESTORE_STATE
-from kbpg.session import UserInteraction, open_session, read_context
-from kbpg.session.unfinished import list_workflows
 
 NAMES = ("db-1", "db-2", "db-3", "px-1", "px-2")
 DRILL = UndoPlan("power", "db-1", (UndoStep(UndoKind.POWER_ON, "db-1"), UndoStep(UndoKind.START, "db-2")))
@@ -75,7 +75,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
         found.order.append("connect")
         return dict(hosts), {}
 
-    monkeypatch.setattr("kbpg.session.opening.connect_all", connect_all)
+    monkeypatch.setattr("kbpg.cli.session.opening.connect_all", connect_all)
     patch_restore(monkeypatch, "repair_service_file_owners", lambda runtime: None)
     monkeypatch.setattr(
         host_faults, "power_on_hosts", lambda context, controller, *names: found.order.append(f"on {names}")
@@ -263,6 +263,6 @@ def test_every_workflow_module_defines_unfinished() -> None:
 @pytest.mark.external
 def test_session_module_imports_no_operation() -> None:
     above = "('kbpg.drills', 'kbpg.operations.')"
-    script = f"import sys, kbpg.session; print([m for m in sys.modules if m.startswith({above})])"
+    script = f"import sys, kbpg.cli.session; print([m for m in sys.modules if m.startswith({above})])"
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert done.stdout == "[]\n"

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from tests.fakes.apt_repository import apt_repository
 from tests.fakes.small_cluster import context
 
-from kbpg.errors import CredentialsError, InventoryError
+from kbpg.common.errors import CredentialsError, InventoryError
 from kbpg.inventory.apt_sources import AptSource
 from kbpg.inventory.harmful_settings import harmful_settings_warning
 from kbpg.steps.images import etcd_image, patroni_image, proxy_images

@@ -13,19 +13,20 @@ from tests.fakes.fake_docker import SYSTEM
 from tests.fakes.fake_host import FakeHost
 
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.common.errors import NotConverged, PreflightFailed
 from kbpg.credentials.model import generate
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.model import ABSENT, Change, Placed, Runtime, Stage, Status, Step
 from kbpg.engine.run import Run
-from kbpg.errors import NotConverged, PreflightFailed
-from kbpg.hosts.controller import LocalHost
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.controller import LocalHost
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.load import parse
-from kbpg.resources import system
-from kbpg.resources.files import DataDirectory, DataDirectoryOwner
-from kbpg.resources.preflight import Preflight
-from kbpg.resources.system import (
+from kbpg.services.machine import System, SystemFact
+from kbpg.steps.resources import system
+from kbpg.steps.resources.files import DataDirectory, DataDirectoryOwner
+from kbpg.steps.resources.preflight import Preflight
+from kbpg.steps.resources.system import (
     Docker,
     KernelSetting,
     Sysctls,
@@ -33,7 +34,6 @@ from kbpg.resources.system import (
     is_apt_lock_error,
     start_service,
 )
-from kbpg.services.machine import System, SystemFact
 from kbpg.steps.s01_prepare import host_requirements, stages
 
 HOSTS = """

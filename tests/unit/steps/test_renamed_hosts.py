@@ -13,19 +13,19 @@ from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.small_cluster import HOSTS, context
 from tests.fakes.waiting import HANG_TIMEOUT
 
+from kbpg.common.errors import KbpgError, Refused
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.model import Placed, Runtime, Stage, Status, Step
 from kbpg.engine.run import Run
-from kbpg.errors import KbpgError, Refused
-from kbpg.resources.certificate_names import (
+from kbpg.services.patroni import NodeFact, StreamingReplica, member_name, streaming_replicas
+from kbpg.services.templates import render
+from kbpg.steps.resources.certificate_names import (
     HaproxyServerNames,
     find_old_host_names,
     refuse_partial_run_during_rename,
     replace_old_host_names,
 )
-from kbpg.services.patroni import NodeFact, StreamingReplica, member_name, streaming_replicas
-from kbpg.services.templates import render
 from kbpg.steps.s03_haproxy import CONFIGURATION, RENAME_SERVERS
 
 CONFIG, MARKER = "/opt/keybuzz/haproxy/haproxy.cfg", "/opt/keybuzz/kbpg/loaded/haproxy"

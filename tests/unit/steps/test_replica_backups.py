@@ -6,7 +6,7 @@ import pytest
 from tests.fakes.small_cluster import context
 
 from kbpg.capabilities.backup.services.pgbackrest import AGENT_SETTINGS_FILE, render_backup_files
-from kbpg.resources.firewall import port_rules
+from kbpg.steps.resources.firewall import port_rules
 
 
 def cluster(from_replica):

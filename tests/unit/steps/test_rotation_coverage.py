@@ -12,7 +12,7 @@ from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.model import ExtraSecrets, generate
 from kbpg.engine.context import Context
 from kbpg.inventory.load import parse
-from kbpg.resources.files import File
+from kbpg.steps.resources.files import File
 from kbpg.steps.rotation import ALL_ROTATION_STEPS, certificate_steps
 
 FEATURES = "backup: {repositories: [{type: host}], stream_wal: true}\nmonitoring: {server: proxy-1}\n"

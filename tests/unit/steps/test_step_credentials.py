@@ -12,15 +12,15 @@ from tests.fakes.small_cluster import CREDENTIALS, DATABASES, HOSTS, PROXIES
 from tests.fakes.steps import ALL_STEPS
 
 from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.common.secret import Secret
 from kbpg.credentials import file
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets, generate
 from kbpg.engine.context import Context
 from kbpg.engine.model import CONTROLLER, Status
 from kbpg.engine.run import Run
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.load import load
-from kbpg.secret import Secret
 from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import LABEL_SPEC
 

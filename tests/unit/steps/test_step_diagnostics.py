@@ -10,18 +10,18 @@ from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context, knowing, 
 from tests.fakes.steps import ALL_STEPS
 
 from kbpg.cluster.assessment.queries import PostgresFact, PostgresStatus, ReplicationConnection
+from kbpg.common.errors import NotConverged
+from kbpg.common.secret import Secret
 from kbpg.credentials import scram
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.context import Context
 from kbpg.engine.model import ABSENT, Change, Placed
-from kbpg.errors import NotConverged
-from kbpg.resources import probe
-from kbpg.resources.probe import Probe
-from kbpg.secret import Secret
 from kbpg.services.patroni import ClusterFact, Member, NodeFact, NodeStatus, StreamingReplica
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.raft import RaftFact
 from kbpg.services.sql_facts import RolesFact, RowsFact
+from kbpg.steps.resources import probe
+from kbpg.steps.resources.probe import Probe
 
 CONTEXT = context()
 NODE, CLUSTER, RAFT = NodeFact(8008), ClusterFact(8008), RaftFact(7000, CREDENTIALS.raft_password)

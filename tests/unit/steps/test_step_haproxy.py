@@ -12,14 +12,14 @@ from tests.fakes.fake_docker import docker, image, with_docker
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context, runtime
 
+from kbpg.common.errors import HostError, LockLost, NotConverged
 from kbpg.engine.context import Context
 from kbpg.engine.model import Placed, Runtime, Stage, StartFailed, Status, Step
 from kbpg.engine.run import Run
-from kbpg.errors import HostError, LockLost, NotConverged
-from kbpg.hosts.host import Output, Reader
-from kbpg.resources.container import LoadedConfiguration
+from kbpg.engine.transport.host import Output, Reader
 from kbpg.steps import s03_haproxy
 from kbpg.steps.images import proxy_images
+from kbpg.steps.resources.container import LoadedConfiguration
 
 CONFIG, MARKER = "/opt/keybuzz/haproxy/haproxy.cfg", "/opt/keybuzz/kbpg/loaded/haproxy"
 

@@ -17,14 +17,14 @@ from tests.fakes.small_cluster import context as plain
 
 from kbpg.capabilities.monitoring import exporter_containers, s08_monitoring
 from kbpg.capabilities.monitoring.exporter_containers import SESSION_OPTIONS, MetricsFact
+from kbpg.common.secret import Secret
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Placed, Stage, Status, Step
 from kbpg.engine.run import Run
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.load import parse
 from kbpg.inventory.types import METRICS_ROLE
-from kbpg.secret import Secret
 from kbpg.services.machine import SystemFact
 from kbpg.services.postgres import max_connections
 from kbpg.services.templates import render

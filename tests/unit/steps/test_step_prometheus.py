@@ -16,11 +16,11 @@ from tests.fakes.small_cluster import context
 from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.capabilities.monitoring import server_containers as prometheus
+from kbpg.common.errors import NotConverged
 from kbpg.engine.context import Context
 from kbpg.engine.model import CONTROLLER, Stage, Status, Step
 from kbpg.engine.run import Run
-from kbpg.errors import NotConverged
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.steps.images import prometheus_image
 
 BASE = "/opt/keybuzz/monitoring"

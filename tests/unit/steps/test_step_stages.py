@@ -22,23 +22,15 @@ from kbpg.capabilities.backup.services import pgbackrest
 from kbpg.capabilities.backup.steps import s07_backup
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli import output
+from kbpg.common.secret import Secret
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, Facts, FactStore, LocalFact, RestFact, ShellFact, SqlFact
 from kbpg.engine.model import CLUSTER, CONTROLLER, Change, Impact, Placed, Stage, Status, Step
 from kbpg.engine.run import Run
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.load import load
 from kbpg.inventory.types import METRICS_ROLE
-from kbpg.resources.container import Container, LoadedBeforeReplacement, LoadedConfiguration
-from kbpg.resources.files import File
-from kbpg.resources.firewall import rules_path
-from kbpg.resources.identity import RemovedFile
-from kbpg.resources.image import Images
-from kbpg.resources.preflight import PortsFact
-from kbpg.resources.probe import Probe
-from kbpg.resources.system import SysctlFact
-from kbpg.secret import Secret
 from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import ContainersFact, ImagesFact
 from kbpg.services.machine import DiskFact, Hardware, HardwareFact, SystemFact
@@ -46,6 +38,14 @@ from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.volumes import MissingVolumesFact
 from kbpg.steps import s02_patroni
 from kbpg.steps.images import patroni_image, proxy_images
+from kbpg.steps.resources.container import Container, LoadedBeforeReplacement, LoadedConfiguration
+from kbpg.steps.resources.files import File
+from kbpg.steps.resources.firewall import rules_path
+from kbpg.steps.resources.identity import RemovedFile
+from kbpg.steps.resources.image import Images
+from kbpg.steps.resources.preflight import PortsFact
+from kbpg.steps.resources.probe import Probe
+from kbpg.steps.resources.system import SysctlFact
 
 ROOT = Path(__file__).parents[3]
 INVENTORIES = {

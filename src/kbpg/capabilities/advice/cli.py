@@ -20,12 +20,12 @@ from kbpg.cli.console import Console
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
 from kbpg.cli.session_setup import open_session_with_spinner, peer_options, runtime_for_session
+from kbpg.common.errors import Exit, KbpgError, UsageError
+from kbpg.common.time_range import TIME_HELP, parse_time_range
 from kbpg.engine.model import Runtime
+from kbpg.engine.needs import READ_REACHABLE_HOSTS
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, KbpgError, UsageError
 from kbpg.inventory.types import parse_duration
-from kbpg.needs import READ_REACHABLE_HOSTS
-from kbpg.time_range import TIME_HELP, parse_time_range
 
 app = command_with_subcommands()
 app.command()(recall)

@@ -19,12 +19,12 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.cluster.replicas import find_primary
+from kbpg.common.errors import KbpgError, UsageError
+from kbpg.common.local import EncodingError, decode_text, format_kbpg_command
+from kbpg.engine.needs import READ_REACHABLE_HOSTS
 from kbpg.engine.options import Options
-from kbpg.errors import KbpgError, UsageError
-from kbpg.hosts.sql import SESSION_DEADLINE
+from kbpg.engine.transport.sql import SESSION_DEADLINE
 from kbpg.inventory.types import parse_duration
-from kbpg.local import EncodingError, decode_text, format_kbpg_command
-from kbpg.needs import READ_REACHABLE_HOSTS
 
 MAX_QUERIES = 2000
 MAX_TIME_LIMIT = 86400

@@ -16,9 +16,9 @@ from psycopg.conninfo import make_conninfo
 from kbpg.capabilities.advice.health.model import Item, Note, Report
 from kbpg.cli.console import WIDTH, Line, Style
 from kbpg.cli.output import format_count
-from kbpg.local import format_kbpg_command
+from kbpg.common.local import format_kbpg_command
+from kbpg.common.text import escape_unprintable
 from kbpg.services.invalid_indexes import BUILD_SETTINGS
-from kbpg.text import escape_unprintable
 
 ITEMS_PER_KIND = 10
 """Shown for each database without -v."""

@@ -12,9 +12,9 @@ from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
+from kbpg.common.meter import format_bytes
+from kbpg.engine.needs import READ_REACHABLE_HOSTS, Access, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.meter import format_bytes
-from kbpg.needs import READ_REACHABLE_HOSTS, Access, Needs, Situation
 
 app = command_group("List, reset and drop logical replication slots.")
 

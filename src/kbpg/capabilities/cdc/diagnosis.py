@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 from kbpg.capabilities.cdc.replica_identity import no_identity_facts
 from kbpg.capabilities.cdc.slots import NodeSlots, PermanentSlot, SlotsFact, is_upgrade_slot, permanent_slots
+from kbpg.common.meter import format_bytes
 from kbpg.engine.context import Context
 from kbpg.engine.facts import FactsByHost
 from kbpg.engine.model import CLUSTER
@@ -15,7 +16,6 @@ from kbpg.health.diagnosis_hooks import DiagnosisHooks
 from kbpg.health.finding import Severity
 from kbpg.health.queries import without_extra_logins
 from kbpg.health.snapshot import Snapshot
-from kbpg.meter import format_bytes
 
 MAX_LISTED_TABLES = 12
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from kbpg.capabilities.cdc.replica_identity import NO_IDENTITY_QUERY
+from kbpg.common.errors import HostError
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import ABSENT, Change, Runtime, State, Want
-from kbpg.errors import HostError
 from kbpg.inventory.cdc import Publication
-from kbpg.resources.databases import PrimaryResource
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import sql_literal
+from kbpg.steps.resources.databases import PrimaryResource
 
 if TYPE_CHECKING:
     from psycopg.sql import Composed

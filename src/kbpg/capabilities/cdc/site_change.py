@@ -12,10 +12,10 @@ from typing import Any
 from kbpg.capabilities.cdc.slot_operations import read_slots
 from kbpg.capabilities.cdc.slots import is_upgrade_slot, lost_slots_config, managed_slot_names
 from kbpg.cluster.patroni_change import patch_dynamic_config
+from kbpg.common.errors import NotConverged
+from kbpg.common.local import format_kbpg_command
 from kbpg.engine.model import Runtime
-from kbpg.errors import NotConverged
 from kbpg.inventory.model import Inventory
-from kbpg.local import format_kbpg_command
 from kbpg.services.patroni import ConfigFact
 
 

@@ -11,10 +11,10 @@ from functools import partial
 from kbpg.capabilities.cdc.slots import NodeSlots, PermanentSlot, SlotsFact, is_upgrade_slot, permanent_slots
 from kbpg.cluster.patroni_change import patch_dynamic_config
 from kbpg.cluster.replicas import find_primary
+from kbpg.common.errors import HostError, NotConverged, Refused, UsageError
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import POLL_INTERVAL, Runtime
-from kbpg.errors import HostError, NotConverged, Refused, UsageError
-from kbpg.hosts import sql
+from kbpg.engine.transport import sql
 from kbpg.services.patroni import ConfigFact, NodeFact, streaming_replicas
 from kbpg.services.sql_facts import RowsFact
 

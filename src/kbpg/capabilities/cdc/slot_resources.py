@@ -5,13 +5,13 @@ from __future__ import annotations
 from kbpg.capabilities.cdc.site_change import mark_slots_lost, standby_slot_changes
 from kbpg.capabilities.cdc.slot_operations import create_slot, read_slots, register_slot
 from kbpg.capabilities.cdc.slots import NOT_CREATED_YET, PermanentSlot, SlotsFact, permanent_slots
+from kbpg.common.errors import Refused
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import ABSENT, Change, Resource, Runtime, State, Want
-from kbpg.errors import Refused
 from kbpg.inventory.cdc import Slot
-from kbpg.resources.patroni import RELOAD_MARGIN
 from kbpg.services.patroni import ConfigFact, NodeFact, primary_from_facts
+from kbpg.steps.resources.patroni import RELOAD_MARGIN
 
 
 class _SlotEntries(Resource):

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from kbpg.engine.facts import SqlFact
-from kbpg.hosts.sql import Login
+from kbpg.engine.transport.sql import Login
 from kbpg.inventory.model import Inventory
 
 UPGRADE_SLOT_PREFIX = "kbpg_upgrade"

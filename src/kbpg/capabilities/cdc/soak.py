@@ -7,11 +7,11 @@ from typing import Any
 
 from psycopg.sql import SQL
 
+from kbpg.common.errors import KbpgError
 from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.soak import cluster
 from kbpg.drills.soak.inventory_changes import changed_inventory
 from kbpg.drills.soak.state import Event, Soak, skip_reason_without_logical_wal
-from kbpg.errors import KbpgError
 from kbpg.inventory.model import Inventory
 
 SLOT = "kbpg_soak"

@@ -34,15 +34,15 @@ from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group, command_with_subcommands, defers_to_subcommand
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.cluster.replicas import find_primary
+from kbpg.common.errors import HostError, KbpgError, UsageError
+from kbpg.common.time_range import TIME_HELP
 from kbpg.credentials.model import NODE_SECRETS
 from kbpg.engine.model import Runtime
+from kbpg.engine.needs import READ_REACHABLE_HOSTS, Access, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import HostError, KbpgError, UsageError
-from kbpg.needs import READ_REACHABLE_HOSTS, Access, Needs, Situation
 from kbpg.on_host.history.messages import StatementFilter
 from kbpg.on_host.history.model import Statement, StatementTotal, TimeRange, Usage
 from kbpg.on_host.history.variants import group_variants
-from kbpg.time_range import TIME_HELP
 
 app = command_group()
 queries_app = command_with_subcommands()

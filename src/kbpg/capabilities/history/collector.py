@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from functools import cache
 from typing import TYPE_CHECKING
 
+from kbpg.common.errors import HostError
 from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.facts import NotKnown
-from kbpg.errors import HostError
-from kbpg.hosts.trust import TLS_DIRECTORY
+from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.inventory.types import METRICS_ROLE
 from kbpg.on_host import history as agent
 from kbpg.on_host.codec import from_json
@@ -24,7 +24,7 @@ from kbpg.services.layout import QUERY_HISTORY
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
-    from kbpg.hosts.host import Output, Writer
+    from kbpg.engine.transport.host import Output, Writer
     from kbpg.inventory.hosts import DbHost
     from kbpg.inventory.query_history import QueryHistory
 

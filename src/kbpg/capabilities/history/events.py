@@ -10,13 +10,13 @@ from itertools import pairwise
 
 from kbpg.capabilities.backup.services.backup_state import BackupStateFact
 from kbpg.capabilities.history.reader import History
+from kbpg.cluster.records.applied import APPLIED_STATE, read_copies
+from kbpg.cluster.records.snapshot import changed_keys
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
+from kbpg.engine.transport.host import Reader
 from kbpg.health.batch import query_hosts
-from kbpg.hosts.host import Reader
 from kbpg.on_host.history.model import TimeRange
-from kbpg.records.applied import APPLIED_STATE, read_copies
-from kbpg.records.snapshot import changed_keys
 
 MAX_NAMED_KEYS = 3
 

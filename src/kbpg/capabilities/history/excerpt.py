@@ -13,10 +13,10 @@ from kbpg.capabilities.history.events import Event, read_events
 from kbpg.capabilities.history.own_statements import is_internal
 from kbpg.capabilities.history.reader import Coverage, History, open_history
 from kbpg.cli.options import split_host_names
+from kbpg.common.errors import Refused, UsageError
+from kbpg.common.time_range import parse_time_option, parse_time_range
 from kbpg.engine.model import Runtime
-from kbpg.errors import Refused, UsageError
 from kbpg.on_host.history.model import MINUTE, TimeRange
-from kbpg.time_range import parse_time_option, parse_time_range
 
 RECORDING_DELAY = MINUTE + 10
 """Seconds until activity appears in the history: a minute is stored shortly after it ends."""

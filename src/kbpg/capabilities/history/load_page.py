@@ -14,12 +14,12 @@ from kbpg.capabilities.history.events import read_events
 from kbpg.capabilities.history.reader import open_history
 from kbpg.capabilities.history.statements import role_and_database
 from kbpg.capabilities.history.waits import describe_blocker, event_name
+from kbpg.cli.report.page_sections import PageHooks
+from kbpg.common.secret import mask_sql_passwords
+from kbpg.common.text import escape_unprintable
 from kbpg.engine.context import Context
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport.host import Writer
 from kbpg.on_host.history.model import DAY, HOUR, MINUTE, Blocker, Breakdown, Statement, TimeRange
-from kbpg.report.page_sections import PageHooks
-from kbpg.secret import mask_sql_passwords
-from kbpg.text import escape_unprintable
 
 STORING_SECONDS = 5
 """The chart includes a minute this long after its end. Any earlier, it could appear as a gap."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from kbpg.hosts.sql import PROBE_MARK
+from kbpg.engine.transport.sql import PROBE_MARK
 from kbpg.inventory.types import DRILL_DATABASE, METRICS_ROLE
 from kbpg.on_host.history.model import Statement
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 from kbpg.capabilities.history.collector import CollectorClient
 from kbpg.capabilities.history.periods import StoredPeriod, build_trees, find_gaps
-from kbpg.errors import HostError, Refused
-from kbpg.local import parallel_map
+from kbpg.common.errors import HostError, Refused
+from kbpg.common.local import parallel_map
 from kbpg.on_host.history import messages
 from kbpg.on_host.history.messages import Contents, Selection, StatementFilter
 from kbpg.on_host.history.model import (
@@ -33,7 +33,7 @@ from kbpg.services.agent_client import AgentClient
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
-    from kbpg.hosts.host import Writer
+    from kbpg.engine.transport.host import Writer
 
 T = TypeVar("T")
 ALL_STATEMENTS = StatementFilter()

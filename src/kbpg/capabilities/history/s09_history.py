@@ -16,7 +16,7 @@ from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CONTROLLER, Change, Placed, Resource, Stage, State, on_each
-from kbpg.hosts.trust import TLS_DIRECTORY
+from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.inventory.hosts import DbHost
 from kbpg.inventory.query_history import QueryHistory
 from kbpg.inventory.types import METRICS_ROLE
@@ -29,7 +29,12 @@ from kbpg.on_host.history.settings import (
     RUN_DIR,
     SETTINGS_FILE,
 )
-from kbpg.resources.container import (
+from kbpg.services.docker import HISTORY_CONTAINER
+from kbpg.services.files import combined_digest
+from kbpg.services.layout import OWNER, QUERY_HISTORY, host_paths
+from kbpg.steps.images import patroni_image
+from kbpg.steps.node import ConfigDirectory
+from kbpg.steps.resources.container import (
     BackgroundContainer,
     ContainerConfiguration,
     ContainerSpec,
@@ -39,14 +44,9 @@ from kbpg.resources.container import (
     restart_container,
     tmpfs_mount,
 )
-from kbpg.resources.files import Directory
-from kbpg.resources.image import Images
-from kbpg.resources.probe import Probe
-from kbpg.services.docker import HISTORY_CONTAINER
-from kbpg.services.files import combined_digest
-from kbpg.services.layout import OWNER, QUERY_HISTORY, host_paths
-from kbpg.steps.images import patroni_image
-from kbpg.steps.node import ConfigDirectory
+from kbpg.steps.resources.files import Directory
+from kbpg.steps.resources.image import Images
+from kbpg.steps.resources.probe import Probe
 
 MEMORY = 384 << 20
 """Bytes for the collector, and for the requests that run in its container."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kbpg.capabilities.history.reader import History, open_history
+from kbpg.common.errors import KbpgError
+from kbpg.common.wait import Poll
 from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.soak.state import Soak
-from kbpg.errors import KbpgError
 from kbpg.on_host.history.model import DAY, MINUTE, TimeRange
-from kbpg.wait import Poll
 
 RECORD_TIMEOUT = 180.0
 """Seconds for a collector to reconnect, and to finish a minute."""

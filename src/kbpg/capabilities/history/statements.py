@@ -7,10 +7,10 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from kbpg.common.errors import HostError, Refused
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, Refused
+from kbpg.engine.transport import sql
 from kbpg.health.activity import query_node
-from kbpg.hosts import sql
 from kbpg.on_host.history.model import Statement, StatementTotal, Usage
 from kbpg.on_host.history.scrub import ELLIPSIS, MAX_LENGTH, scrub
 from kbpg.on_host.history.variants import Group, group_variants

@@ -15,11 +15,11 @@ from kbpg.capabilities.history.timeline import LoadInterval, UsageInterval
 from kbpg.capabilities.history.waits import LockQueue, StatementWaits, describe_blocker
 from kbpg.cli.console import WIDTH, Line, Style, truncate
 from kbpg.cli.output import format_table
+from kbpg.common.local import format_kbpg_command
+from kbpg.common.meter import format_bytes, format_duration, format_estimate
+from kbpg.common.text import escape_unprintable
 from kbpg.engine.options import Options
-from kbpg.local import format_kbpg_command
-from kbpg.meter import format_bytes, format_duration, format_estimate
 from kbpg.on_host.history.model import Statement, TimeRange, Usage
-from kbpg.text import escape_unprintable
 
 MAX_GAPS = 3
 MAX_EVENTS = 10

@@ -6,11 +6,11 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 
 from kbpg.capabilities.log_shipping.shipper import DeliveryFact, load_certificates
+from kbpg.common.errors import CredentialsError
 from kbpg.credentials.certificate_store import WARN_BEFORE
 from kbpg.engine.context import Context
 from kbpg.engine.facts import FactsByHost
 from kbpg.engine.model import CLUSTER
-from kbpg.errors import CredentialsError
 from kbpg.health.check import Check, Observation
 from kbpg.health.checks.containers import observe_container_drift
 from kbpg.health.diagnosis_hooks import DiagnosisHooks

@@ -13,6 +13,7 @@ from kbpg.capabilities.log_shipping.shipper import (
     render_settings,
     shipper_zip,
 )
+from kbpg.common.errors import CredentialsError
 from kbpg.credentials.external_services import ExternalCertificates
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
@@ -28,10 +29,14 @@ from kbpg.engine.model import (
     Want,
     on_each,
 )
-from kbpg.errors import CredentialsError
 from kbpg.inventory.log_shipping import LogShipping
 from kbpg.on_host.log_shipping import settings
-from kbpg.resources.container import (
+from kbpg.services.docker import LOG_SHIPPER_CONTAINER
+from kbpg.services.files import combined_digest
+from kbpg.services.layout import LOG_SHIPPER, host_paths
+from kbpg.services.machine import SystemFact
+from kbpg.steps.images import log_shipper_image
+from kbpg.steps.resources.container import (
     BackgroundContainer,
     ContainerConfiguration,
     ContainerSpec,
@@ -40,14 +45,9 @@ from kbpg.resources.container import (
     read_log_tail,
     restart_container,
 )
-from kbpg.resources.files import Directory, File
-from kbpg.resources.image import Images
-from kbpg.resources.probe import Probe
-from kbpg.services.docker import LOG_SHIPPER_CONTAINER
-from kbpg.services.files import combined_digest
-from kbpg.services.layout import LOG_SHIPPER, host_paths
-from kbpg.services.machine import SystemFact
-from kbpg.steps.images import log_shipper_image
+from kbpg.steps.resources.files import Directory, File
+from kbpg.steps.resources.image import Images
+from kbpg.steps.resources.probe import Probe
 
 MEMORY = 128 << 20
 CPU_SHARES = 64

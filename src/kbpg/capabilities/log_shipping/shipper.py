@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, dataclass
 
-from kbpg import durable, secret
+from kbpg.common import durable, secret
 from kbpg.credentials.external_services import ExternalCertificates, load_external_certificates
 from kbpg.engine.facts import NotKnown
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.log_shipping import LogShipping
 from kbpg.inventory.model import Inventory
 from kbpg.on_host import log_parsing

@@ -6,11 +6,11 @@ import time
 from collections.abc import Iterator
 
 from kbpg.capabilities.log_shipping.shipper import DeliveryFact
+from kbpg.common.errors import KbpgError
+from kbpg.common.wait import Poll
 from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.soak.state import Soak
 from kbpg.engine.model import Runtime
-from kbpg.errors import KbpgError
-from kbpg.wait import Poll
 
 DELIVERY_TIMEOUT = 180.0
 READ_INTERVAL = 5.0

@@ -14,12 +14,12 @@ from kbpg.capabilities.maintenance.window_run import CHECK_NEEDS, WORK_NEEDS
 from kbpg.cli.console import Console
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
+from kbpg.cli.session import read_context
+from kbpg.common.errors import UsageError
+from kbpg.engine.needs import NO_SESSION
 from kbpg.engine.options import Options
-from kbpg.errors import UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.maintenance import Maintenance
-from kbpg.needs import NO_SESSION
-from kbpg.session import read_context
 
 app = command_group("Renew certificates, update images and host packages, and reboot, in a weekly window.")
 

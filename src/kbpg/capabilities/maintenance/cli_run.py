@@ -20,11 +20,11 @@ from kbpg.capabilities.maintenance.window_run import (
 )
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.session_setup import open_session_with_spinner
+from kbpg.common.errors import Exit
 from kbpg.engine.lock import LockTaken, to_user_error
+from kbpg.engine.needs import READ_FOR_DIAGNOSIS
 from kbpg.engine.options import Options
-from kbpg.errors import Exit
 from kbpg.inventory.maintenance import Maintenance, Task, Window
-from kbpg.needs import READ_FOR_DIAGNOSIS
 
 EXIT_CODES = {Result.DONE: Exit.OK, Result.FAILED: Exit.FAILED, Result.SKIPPED: Exit.DIFFERS}
 

@@ -13,12 +13,12 @@ from kbpg.capabilities.maintenance.due import DueWork, find_due_work
 from kbpg.capabilities.maintenance.state import MaintenanceState, Result, RunRecord
 from kbpg.capabilities.maintenance.window_run import CHECK_NEEDS, read_state
 from kbpg.cli.console import Console, Line, Style
+from kbpg.cli.session import Session
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.cluster.switchover_warnings import switchover_warnings
+from kbpg.common.errors import Refused
 from kbpg.engine.options import Options
-from kbpg.errors import Refused
 from kbpg.inventory.maintenance import Maintenance, Window
-from kbpg.session import Session
 
 _RESULT_STYLES = {
     Result.RUNNING: Style.PLAIN,

@@ -10,14 +10,14 @@ from pathlib import Path
 
 from kbpg.capabilities.maintenance.units import Unit, render_units
 from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.report.files import prepare_report_directory
+from kbpg.common.errors import UsageError, describe_os_error
+from kbpg.common.local import expand_tilde, replace_file
+from kbpg.common.prompts import IDENTITY_VARIABLE
 from kbpg.credentials import storage
 from kbpg.engine.options import Options
-from kbpg.errors import UsageError, describe_os_error
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
-from kbpg.local import expand_tilde, replace_file
-from kbpg.prompts import IDENTITY_VARIABLE
-from kbpg.report.files import prepare_report_directory
 
 SYSTEM_DIRECTORY = Path("/etc/systemd/system")
 

@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from kbpg.hosts.host import Writer
-from kbpg.local import load_host_script
+from kbpg.common.local import load_host_script
+from kbpg.engine.transport.host import Writer
 
 _DISRUPTIVE_PACKAGE = re.compile(r"docker|moby|containerd|runc|systemd|udev|netplan|network-manager")
 _SIMULATE_UPGRADE = ("env", "LC_ALL=C", "apt-get", "--simulate", "upgrade", "--with-new-pkgs")

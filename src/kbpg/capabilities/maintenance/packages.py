@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from kbpg.capabilities.maintenance.host_updates import may_interrupt_services, pending_packages
+from kbpg.common.errors import HostError
+from kbpg.common.local import parallel_map
 from kbpg.engine.lock import HostLocks
 from kbpg.engine.model import Impact, Runtime
-from kbpg.errors import HostError
-from kbpg.local import parallel_map
 from kbpg.operations import package_setup
-from kbpg.resources import system
-from kbpg.resources.rolling import OneNodeAtATime
 from kbpg.services.machine import read_system_info
+from kbpg.steps.resources import system
+from kbpg.steps.resources.rolling import OneNodeAtATime
 
 
 def find_upgradable_hosts(runtime: Runtime) -> list[str]:

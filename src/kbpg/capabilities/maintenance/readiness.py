@@ -5,22 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kbpg.capabilities.backup.services.restore_state import pending_restore
+from kbpg.cli.session import Session
+from kbpg.cli.session.unfinished import find_unfinished_on_controller
 from kbpg.cluster.assessment.verdict import ClusterVerdict
+from kbpg.cluster.records.snapshot import changed_keys
+from kbpg.common.errors import Refused
+from kbpg.common.local import format_kbpg_command
+from kbpg.common.wait import Poll
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Status
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
-from kbpg.errors import Refused
 from kbpg.health.status import collect_status
-from kbpg.local import format_kbpg_command
-from kbpg.records.snapshot import changed_keys
 from kbpg.services.site_changes import read_pending_changes
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import IMPORT_STATE, RAFT_REBUILD_STATE, UPGRADE_STATE
-from kbpg.session import Session
-from kbpg.session.unfinished import find_unfinished_on_controller
 from kbpg.steps import all_steps
-from kbpg.wait import Poll
 
 HEALTH_INTERVAL = 2.0
 MAX_LISTED_DIFFERENCES = 10

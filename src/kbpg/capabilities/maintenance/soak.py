@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from random import Random
 
+from kbpg.common.errors import KbpgError
 from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.soak.inventory_changes import changed_inventory
 from kbpg.drills.soak.state import Event, Soak
 from kbpg.drills.undo import BOOT_TIMEOUT
-from kbpg.errors import KbpgError
 from kbpg.inventory.model import Inventory
 
 SECTION = {"days": ["sun"], "start": "04:00", "tasks": ["certificates", "images", "reboots"]}

@@ -10,7 +10,7 @@ from pydantic import AwareDatetime, BaseModel, ValidationError
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport.host import Writer
 from kbpg.inventory.maintenance import Maintenance, Task
 from kbpg.services.files import FileState
 from kbpg.services.layout import host_paths

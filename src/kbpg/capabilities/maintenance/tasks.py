@@ -15,15 +15,15 @@ from kbpg.capabilities.maintenance.window_run import (
     postponing_on_error,
 )
 from kbpg.cli.output import StepPrinter, format_failed_outcomes
+from kbpg.cli.session import Session
 from kbpg.cli.session_setup import runtime_for_session
+from kbpg.common.errors import NotConverged
+from kbpg.common.local import format_kbpg_command
 from kbpg.credentials.renewal import due_certificates
 from kbpg.engine.model import Runtime, Status
-from kbpg.errors import NotConverged
-from kbpg.hosts.reconnecting import ReconnectingHosts, connect_one
+from kbpg.engine.transport.reconnecting import ReconnectingHosts, connect_one
 from kbpg.inventory.maintenance import Task
-from kbpg.local import format_kbpg_command
 from kbpg.operations import image_update, reboot
-from kbpg.session import Session
 
 
 def renew_certificates(run: WindowRun) -> None:

@@ -16,16 +16,16 @@ from kbpg.capabilities.maintenance.state import (
     write_state,
 )
 from kbpg.cli.console import Console, Style
+from kbpg.cli.session import Session
 from kbpg.cli.session_setup import open_session_with_spinner
+from kbpg.common.errors import HostError, KbpgError, Refused
+from kbpg.common.local import format_kbpg_command, parallel_map
+from kbpg.engine.needs import Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import HostError, KbpgError, Refused
+from kbpg.engine.transport.host import Writer
 from kbpg.health.batch import query_hosts
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE
-from kbpg.hosts.host import Writer
 from kbpg.inventory.maintenance import Maintenance, Window
-from kbpg.local import format_kbpg_command, parallel_map
-from kbpg.needs import Access, Effect, Needs, Situation
-from kbpg.session import Session
 
 COMMAND = "maintenance run"
 SETTLE_SECONDS = 60.0

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from kbpg.capabilities.migration.leftovers import NoUpgradeLeftovers
 from kbpg.engine.context import Context
 from kbpg.engine.model import CLUSTER, Placed, Stage, on_each
-from kbpg.resources.identity import RemovedFile
 from kbpg.services.state_file import UPGRADE_STATE
 from kbpg.steps.hooks import InstallHooks
+from kbpg.steps.resources.identity import RemovedFile
 
 
 def _leftover_stages(context: Context) -> Iterator[Stage]:

@@ -8,8 +8,8 @@ from kbpg.engine.facts import Facts
 from kbpg.engine.model import ABSENT, Change, Runtime, Want
 from kbpg.on_host.migration import UPGRADE
 from kbpg.on_host.migration.messages import CleanUp
-from kbpg.resources.databases import PrimaryResource
 from kbpg.services.sql_facts import RowsFact
+from kbpg.steps.resources.databases import PrimaryResource
 
 
 class NoUpgradeLeftovers(PrimaryResource):

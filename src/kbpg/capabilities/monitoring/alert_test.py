@@ -16,15 +16,15 @@ from pydantic import BaseModel, Field, TypeAdapter, ValidationError
 from kbpg.capabilities.monitoring import alertmanager
 from kbpg.capabilities.monitoring.alerts import CRITICAL
 from kbpg.capabilities.monitoring.deliveries import Delivery, read_deliveries
+from kbpg.common.errors import HostError
+from kbpg.common.local import format_kbpg_command
+from kbpg.common.wait import Poll
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError
-from kbpg.hosts import rest
+from kbpg.engine.transport import rest
 from kbpg.inventory.types import LOOPBACK
-from kbpg.local import format_kbpg_command
 from kbpg.services.docker import PROMETHEUS_CONTAINERS
 from kbpg.services.files import FileFact, content_digest
 from kbpg.services.layout import ALERTMANAGER, host_paths
-from kbpg.wait import Poll
 
 RETRY_SECONDS = 10
 """How long Alertmanager may retry a failed delivery before it is reported."""

@@ -10,8 +10,8 @@ import yaml
 
 from kbpg.capabilities.monitoring import heartbeat
 from kbpg.capabilities.monitoring.alerts import INHIBITIONS
+from kbpg.common.errors import UsageError
 from kbpg.credentials import storage
-from kbpg.errors import UsageError
 from kbpg.inventory.document import DocumentError, Node, format_value, parse_yaml
 
 if TYPE_CHECKING:

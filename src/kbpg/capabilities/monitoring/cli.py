@@ -26,25 +26,33 @@ from kbpg.cli.declarations import declares
 from kbpg.cli.diagnose import format_diagnosis_summary, open_session_and_diagnose
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_count
+from kbpg.cli.report.files import prepare_report_directory
+from kbpg.cli.session import Session, read_context
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
+from kbpg.common.errors import (
+    CommandFailed,
+    CredentialsError,
+    Exit,
+    HostError,
+    KbpgError,
+    Refused,
+    UsageError,
+)
+from kbpg.common.local import format_kbpg_command, parallel_map, replace_file
+from kbpg.common.prompts import SUDO_PASSWORD_VARIABLE, subprocess_environment
+from kbpg.common.secret import mask_json_strings
+from kbpg.common.wait import periodically
 from kbpg.credentials.certificate_store import certificate_file_name
 from kbpg.drills.measurements import load_measurements_by_fault
+from kbpg.engine.needs import NO_SESSION, READ_FOR_DIAGNOSIS, Access, Needs
 from kbpg.engine.options import Options
-from kbpg.errors import CommandFailed, CredentialsError, Exit, HostError, KbpgError, Refused, UsageError
+from kbpg.engine.transport.host import Writer
 from kbpg.health.diagnose import Diagnosis
-from kbpg.hosts.host import Writer
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.monitoring import Monitoring
 from kbpg.inventory.types import CA
-from kbpg.local import format_kbpg_command, parallel_map, replace_file
-from kbpg.needs import NO_SESSION, READ_FOR_DIAGNOSIS, Access, Needs
-from kbpg.prompts import SUDO_PASSWORD_VARIABLE, subprocess_environment
-from kbpg.report.files import prepare_report_directory
-from kbpg.secret import mask_json_strings
 from kbpg.services.layout import host_paths
-from kbpg.session import Session, read_context
-from kbpg.wait import periodically
 
 app = command_group("Export health checks as metrics, test alerts, and write Prometheus and Grafana files.")
 ALERT_TEST_NEEDS = Needs(Access.DIAGNOSE, secrets=frozenset())

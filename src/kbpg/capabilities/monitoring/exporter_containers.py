@@ -16,7 +16,7 @@ from kbpg.engine.model import (
     Placed,
     Resource,
 )
-from kbpg.hosts.trust import CERTIFICATE, KEY, TLS_DIRECTORY
+from kbpg.engine.transport.trust import CERTIFICATE, KEY, TLS_DIRECTORY
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.pooler_processes import (
     PoolerProcess,
@@ -27,7 +27,12 @@ from kbpg.on_host.own_sessions import (
     OWN_SETTINGS,
     format_options,
 )
-from kbpg.resources.container import (
+from kbpg.services.docker import exporter_containers
+from kbpg.services.layout import HOST_METRICS, PGBOUNCER_EXPORTERS, POSTGRESQL_METRICS, host_paths
+from kbpg.services.templates import templates_directory
+from kbpg.steps.images import exporters_image
+from kbpg.steps.node import ConfigDirectory
+from kbpg.steps.resources.container import (
     RSLAVE_SUFFIX,
     BackgroundContainer,
     ContainerSpec,
@@ -35,13 +40,8 @@ from kbpg.resources.container import (
     RemovedContainers,
     restart_container,
 )
-from kbpg.resources.files import Directory
-from kbpg.resources.probe import Probe
-from kbpg.services.docker import exporter_containers
-from kbpg.services.layout import HOST_METRICS, PGBOUNCER_EXPORTERS, POSTGRESQL_METRICS, host_paths
-from kbpg.services.templates import templates_directory
-from kbpg.steps.images import exporters_image
-from kbpg.steps.node import ConfigDirectory
+from kbpg.steps.resources.files import Directory
+from kbpg.steps.resources.probe import Probe
 
 HOST_USER, LOGIN_USER = "64200:64200", "64201:64201"
 """The users of the node exporter, and of the two exporters that log in to a service. The node exporter sees the

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
+from kbpg.common.errors import UsageError
 from kbpg.credentials import storage
-from kbpg.errors import UsageError
 
 if TYPE_CHECKING:
     from pathlib import Path

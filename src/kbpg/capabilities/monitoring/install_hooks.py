@@ -8,7 +8,6 @@ from kbpg.inventory.pooler_processes import (
     pooler_processes,
 )
 from kbpg.inventory.types import LOOPBACK
-from kbpg.resources.preflight import RequiredPort
 from kbpg.services.layout import (
     ALERTMANAGER,
     HOST_METRICS,
@@ -17,6 +16,7 @@ from kbpg.services.layout import (
     PROMETHEUS,
 )
 from kbpg.steps.hooks import InstallHooks
+from kbpg.steps.resources.preflight import RequiredPort
 
 
 def _metrics_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:

@@ -20,8 +20,8 @@ from kbpg.engine.model import (
     Stage,
     on_each,
 )
-from kbpg.resources.image import Images
 from kbpg.steps.images import exporters_image
+from kbpg.steps.resources.image import Images
 
 
 def stages(context: Context) -> Sequence[Stage]:

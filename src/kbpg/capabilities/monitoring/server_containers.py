@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from kbpg.capabilities.monitoring import alertmanager, heartbeat, prometheus
+from kbpg.common.errors import NotConverged
 from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, Fact, Facts, NotKnown
 from kbpg.engine.model import (
@@ -23,12 +24,15 @@ from kbpg.engine.model import (
     State,
     on_each,
 )
-from kbpg.errors import NotConverged
-from kbpg.hosts.host import Reader
+from kbpg.engine.transport.host import Reader
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.monitoring import DAY
 from kbpg.inventory.types import LOOPBACK
-from kbpg.resources.container import (
+from kbpg.services.docker import PROMETHEUS_CONTAINERS
+from kbpg.services.files import combined_digest
+from kbpg.services.layout import ALERTMANAGER, OWNER, PROMETHEUS, host_paths
+from kbpg.steps.images import prometheus_image
+from kbpg.steps.resources.container import (
     ONE_OFF_OPTIONS,
     BackgroundContainer,
     ContainerConfiguration,
@@ -38,14 +42,10 @@ from kbpg.resources.container import (
     RemovedContainers,
     read_log_tail,
 )
-from kbpg.resources.files import Directory, File
-from kbpg.resources.identity import RemovedFile
-from kbpg.resources.image import Images
-from kbpg.resources.probe import Probe
-from kbpg.services.docker import PROMETHEUS_CONTAINERS
-from kbpg.services.files import combined_digest
-from kbpg.services.layout import ALERTMANAGER, OWNER, PROMETHEUS, host_paths
-from kbpg.steps.images import prometheus_image
+from kbpg.steps.resources.files import Directory, File
+from kbpg.steps.resources.identity import RemovedFile
+from kbpg.steps.resources.image import Images
+from kbpg.steps.resources.probe import Probe
 
 STOP_TIMEOUT = 30
 """Seconds for Prometheus to flush its in-memory data; it replays anything unflushed at its next start."""

@@ -13,13 +13,13 @@ from kbpg.capabilities.sites.sessions import open_sites
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import IgnoreUnfinishedOption
+from kbpg.common.errors import Refused
+from kbpg.common.wal import format_lsn
 from kbpg.credentials.model import NODE_SECRETS
+from kbpg.engine.needs import ANY_OUTAGE, ANY_SITE, READ_FOR_DIAGNOSIS, Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import Refused
 from kbpg.inventory.topology import SiteRole
-from kbpg.needs import ANY_OUTAGE, ANY_SITE, READ_FOR_DIAGNOSIS, Access, Effect, Needs, Situation
 from kbpg.operations.hooks import plan_recovery
-from kbpg.wal import format_lsn
 
 PROMOTE_NEEDS = Needs(
     Access.OPERATE,

@@ -11,9 +11,9 @@ from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import WithoutLostHostOption
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
+from kbpg.common.errors import Refused
+from kbpg.engine.needs import ANY_SITE, Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import Refused
-from kbpg.needs import ANY_SITE, Access, Effect, Needs, Situation
 
 REJOIN_NEEDS = Needs(
     Access.CONFIGURE,

@@ -18,11 +18,11 @@ from kbpg.cli.declarations import declares
 from kbpg.cli.operate import CutTransactionsOption
 from kbpg.cli.session_setup import confirm_switchover
 from kbpg.cluster.pooler_pause import PauseOptions
+from kbpg.common.errors import Exit, Refused, UsageError
 from kbpg.credentials.model import SERVICE_SECRETS
+from kbpg.engine.needs import ANY_SITE, Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, Refused, UsageError
 from kbpg.inventory.site_rules import describe_differences
-from kbpg.needs import ANY_SITE, Access, Effect, Needs, Situation
 
 SWITCHOVER_NEEDS = Needs(
     Access.OPERATE,

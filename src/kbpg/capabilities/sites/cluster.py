@@ -11,10 +11,10 @@ from kbpg.capabilities.sites.state import SiteReport, site_fact, site_name, site
 from kbpg.cluster.node_progress import NodeProgress
 from kbpg.cluster.patroni_change import patch_dynamic_config
 from kbpg.cluster.switchover import write_directly
+from kbpg.common.errors import HostError, NotConverged, Refused
+from kbpg.common.local import format_kbpg_command
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.inventory.site import SITE_KEY
-from kbpg.local import format_kbpg_command
 from kbpg.services.patroni import NodeFact
 from kbpg.services.standby_site import standby_cluster_config
 

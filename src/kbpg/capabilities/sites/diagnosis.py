@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from kbpg.capabilities.sites import status
 from kbpg.capabilities.sites.state import peer_of, site_name, site_report
+from kbpg.common.local import format_kbpg_command
 from kbpg.engine.context import Context
 from kbpg.engine.facts import FactsByHost
 from kbpg.engine.model import CLUSTER
@@ -15,7 +16,6 @@ from kbpg.health.diagnosis_hooks import DiagnosisHooks
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.site_rules import describe_differences
-from kbpg.local import format_kbpg_command
 from kbpg.services.site_changes import PENDING_STATE, pending_changes
 
 

@@ -8,8 +8,8 @@ from kbpg.capabilities.sites.state import site_fact, site_report
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, Placed, Stage, State
-from kbpg.resources.probe import Probe
 from kbpg.steps.hooks import InstallHooks
+from kbpg.steps.resources.probe import Probe
 
 STREAMING_DEADLINE = 60.0
 

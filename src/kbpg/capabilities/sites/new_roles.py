@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from kbpg.capabilities.sites.state import peer_of, site_fact, site_name, site_report
+from kbpg.cli.session import open_session
 from kbpg.cli.session_setup import peer_options
-from kbpg.errors import Refused
+from kbpg.cluster.workflow import OpeningSession
+from kbpg.common.errors import Refused
+from kbpg.common.local import format_kbpg_command
+from kbpg.engine.needs import READ_FOR_DIAGNOSIS
 from kbpg.health.batch import query_hosts
 from kbpg.inventory import access_rules
 from kbpg.inventory.hba import SCRAM, HbaRecord, read_records
 from kbpg.inventory.model import Inventory
-from kbpg.local import format_kbpg_command
-from kbpg.needs import READ_FOR_DIAGNOSIS
-from kbpg.resources.access import PgHbaFact
 from kbpg.services.layout import host_paths
 from kbpg.services.site_changes import APPLY_TO_ALL_SITES
 from kbpg.services.sql_facts import RolesFact
-from kbpg.session import open_session
-from kbpg.workflow import OpeningSession
+from kbpg.steps.resources.access import PgHbaFact
 
 
 def require_rules_at_standby(opening: OpeningSession) -> None:

@@ -8,7 +8,7 @@ from kbpg.capabilities.sites.cluster import SiteCluster, next_epoch
 from kbpg.capabilities.sites.replay import Replayed
 from kbpg.capabilities.sites.state import SiteReport
 from kbpg.cluster.replicas import recovery_state_fact
-from kbpg.errors import Refused
+from kbpg.common.errors import Refused
 from kbpg.operations.hooks import Recovery
 from kbpg.services.patroni import NodeFact
 

@@ -8,14 +8,14 @@ from kbpg.capabilities.sites.cluster import TIMEOUT, SiteCluster
 from kbpg.capabilities.sites.state import site_fact
 from kbpg.cluster.clone_size import require_disk_space
 from kbpg.cluster.replicas import ReplicaState, RoomFact
+from kbpg.common.errors import NotConverged, Refused
+from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.engine.model import Runtime
 from kbpg.engine.run import Run
-from kbpg.errors import NotConverged, Refused
 from kbpg.inventory.topology import SiteRole
 from kbpg.operations.reinit import await_streaming
 from kbpg.operations.split_brain import DIVERGED_SUFFIX
 from kbpg.operations.tablespaces import FILE_OPERATION_TIMEOUT, clear_tablespaces, read_tablespace_locations
-from kbpg.phases import Begins, Phase, Progress
 from kbpg.services.docker import signal_container_command
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, host_paths

@@ -8,12 +8,12 @@ from datetime import UTC, datetime
 
 from kbpg.capabilities.backup.services.agent import call_agent
 from kbpg.capabilities.sites.cluster import SiteCluster
-from kbpg.errors import HostError, Refused
-from kbpg.meter import Meter
+from kbpg.common.errors import HostError, Refused
+from kbpg.common.meter import Meter
+from kbpg.common.wal import format_lsn
 from kbpg.on_host.backup.messages import CompareWithArchive
 from kbpg.services.layout import PATRONI
 from kbpg.services.sql_facts import RowsFact
-from kbpg.wal import format_lsn
 
 QUIET_SECONDS = 3.0
 """Replay has caught up once its position stands still for this long."""

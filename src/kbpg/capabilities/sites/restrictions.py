@@ -6,17 +6,17 @@ from dataclasses import dataclass
 
 from kbpg.capabilities.sites.new_roles import require_rules_at_standby
 from kbpg.capabilities.sites.state import peer_of, site_fact, site_name, site_report
+from kbpg.cli.session import open_session
 from kbpg.cli.session_setup import peer_options
+from kbpg.cluster.workflow import OpeningSession
+from kbpg.common.errors import Refused
+from kbpg.common.local import format_kbpg_command
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.errors import Refused
+from kbpg.engine.needs import ANY_SITE, READ_FOR_DIAGNOSIS, Effect, Needs, Situation
 from kbpg.health.batch import query_hosts
-from kbpg.local import format_kbpg_command
-from kbpg.needs import ANY_SITE, READ_FOR_DIAGNOSIS, Effect, Needs, Situation
-from kbpg.resources.identity import initialization_facts, is_cluster_initialized
 from kbpg.services.patroni import NodeFact
-from kbpg.session import open_session
-from kbpg.workflow import OpeningSession
+from kbpg.steps.resources.identity import initialization_facts, is_cluster_initialized
 
 
 def check_command(opening: OpeningSession, needs: Needs) -> None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kbpg.needs import Needs
-from kbpg.workflow import OpeningSession, SessionHooks
+from kbpg.cluster.workflow import OpeningSession, SessionHooks
+from kbpg.engine.needs import Needs
 
 
 def _before_command(opening: OpeningSession, needs: Needs) -> None:

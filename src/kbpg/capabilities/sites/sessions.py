@@ -9,19 +9,19 @@ from dataclasses import replace
 from kbpg.capabilities.sites.cluster import SiteCluster
 from kbpg.capabilities.sites.state import peer_of, site_name
 from kbpg.cli.console import Console
+from kbpg.cli.session import Session
 from kbpg.cli.session_setup import (
     open_session_with_spinner,
     peer_options,
     runtime_for_session,
     warning_printer,
 )
+from kbpg.common.errors import InputError, UsageError
 from kbpg.engine.model import Runtime
+from kbpg.engine.needs import Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import InputError, UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
-from kbpg.needs import Needs, Situation
-from kbpg.session import Session
 
 
 def load_paired(options: Options) -> Inventory:

@@ -6,13 +6,13 @@ from random import Random
 
 from kbpg.capabilities.sites.cluster import TIMEOUT, SiteCluster
 from kbpg.capabilities.sites.state import peer_of, site_name
+from kbpg.common.local import parallel_map
+from kbpg.common.wait import Poll
 from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.soak import checks, cluster
 from kbpg.drills.soak.state import Event, Soak
 from kbpg.inventory.model import Inventory
-from kbpg.local import parallel_map
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT
-from kbpg.wait import Poll
 
 EVENTS_WITH_STANDBY = (
     "site-switchover",

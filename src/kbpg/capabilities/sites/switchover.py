@@ -21,9 +21,9 @@ from kbpg.cluster.replicas import SERVERS, describe_missing_in_haproxy
 from kbpg.cluster.rewinds import await_rewinds
 from kbpg.cluster.shutdown import PauseDeadline, prepare_shutdown
 from kbpg.cluster.switchover import await_first_promoted, resume_when_writable
+from kbpg.common.errors import KbpgError, NotConverged, Refused
+from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.engine.model import Runtime
-from kbpg.errors import KbpgError, NotConverged, Refused
-from kbpg.phases import Begins, Phase, Progress
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import IMPORT_STATE
 

@@ -10,7 +10,7 @@ from functools import partial
 from kbpg.cluster.assessment.promises import Outcome, Promise, Verification
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.harmful_settings import find_harmful_settings
 from kbpg.inventory.parameter_effects import LOST_LOG_EFFECTS, Sessions
 from kbpg.services.docker import ContainerProbe

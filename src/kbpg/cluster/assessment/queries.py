@@ -8,8 +8,8 @@ from typing import Any
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, Fact, FactsByHost, FactTimeout, SqlFact, merge_facts
-from kbpg.hosts.host import Reader
-from kbpg.hosts.sql import Login
+from kbpg.engine.transport.host import Reader
+from kbpg.engine.transport.sql import Login
 from kbpg.inventory.types import STREAM_ROLE
 from kbpg.services.consensus import consensus_store
 from kbpg.services.haproxy import DirectUsageFact, HaproxyFact

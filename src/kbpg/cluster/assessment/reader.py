@@ -18,7 +18,7 @@ from kbpg.cluster.assessment.state import (
 from kbpg.cluster.replicas import SYNCHRONOUS_STATES
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactTimeout, LoginRejected, NotKnown
-from kbpg.hosts.sql import AUTHENTICATION_FAILED
+from kbpg.engine.transport.sql import AUTHENTICATION_FAILED
 from kbpg.inventory.hosts import DbHost, Host
 from kbpg.inventory.load import UNKNOWN_SITE
 from kbpg.services.consensus import consensus_store

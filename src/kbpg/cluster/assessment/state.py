@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from kbpg.meter import format_bytes
+from kbpg.common.meter import format_bytes
 from kbpg.services.haproxy import Server
 from kbpg.services.patroni import ProbeReport
 from kbpg.services.quorum import Consensus, ConsensusSummary

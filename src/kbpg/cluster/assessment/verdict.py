@@ -13,9 +13,9 @@ from kbpg.cluster.assessment.reader import StateReader
 from kbpg.cluster.assessment.rules import find_problems
 from kbpg.cluster.assessment.state import REPLAYING, ClusterState, MemberStatus
 from kbpg.cluster.assessment.unchecked import without_unchecked_problems
+from kbpg.common.errors import HostError
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.errors import HostError
 
 
 class ClusterVerdict(StrEnum):

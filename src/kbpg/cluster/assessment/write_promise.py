@@ -15,7 +15,7 @@ from kbpg.credentials.scram import is_verifier
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, LoginRejected, NotKnown, SqlFact
 from kbpg.engine.model import CLUSTER
-from kbpg.hosts.sql import Login
+from kbpg.engine.transport.sql import Login
 from kbpg.inventory import access_rules
 from kbpg.inventory.hba import SCRAM, Connection, first_match
 from kbpg.inventory.model import Inventory

@@ -11,15 +11,15 @@ from typing import Any
 from psycopg.sql import SQL, Identifier
 
 from kbpg.cluster.assessment.promises import Outcome
+from kbpg.common.errors import KbpgError, NotConverged
+from kbpg.common.wait import Poll
 from kbpg.credentials.rotation import ROTATABLE_PASSWORDS
 from kbpg.drills.soak import cluster
 from kbpg.drills.soak.ledger import format_timestamp
 from kbpg.drills.soak.state import Soak
 from kbpg.drills.workload import TABLE
-from kbpg.errors import KbpgError, NotConverged
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.operations import password_verification
-from kbpg.wait import Poll
 
 UPLOAD_TIMEOUT = 120.0
 """Seconds for the nodes to upload the WAL that they kept during an outage."""

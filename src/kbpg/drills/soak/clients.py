@@ -9,6 +9,8 @@ from typing import Any
 
 import psycopg
 
+from kbpg.common.errors import NotConverged
+from kbpg.common.wait import Poll
 from kbpg.drills.soak.ledger import Commit, commits_of
 from kbpg.drills.workload import (
     AccessPath,
@@ -20,8 +22,6 @@ from kbpg.drills.workload import (
     connect_through_proxies,
 )
 from kbpg.engine.context import Context
-from kbpg.errors import NotConverged
-from kbpg.wait import Poll
 
 PAUSE = 0.2
 """Seconds between two commits of one client."""

@@ -11,15 +11,15 @@ from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.problem import Blocks
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import assess
+from kbpg.common.errors import HostError, NotConverged, Refused
+from kbpg.common.wait import Poll
 from kbpg.drills.observer import DrillCluster, consensus_problem, routing_problem
 from kbpg.drills.soak.ledger import Row
 from kbpg.drills.workload import TABLE
 from kbpg.engine.facts import NotKnown
-from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.hosts import sql
+from kbpg.engine.transport import sql
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.services.patroni import NodeFact
-from kbpg.wait import Poll
 
 RECOVERY_TIMEOUT = 300.0
 """Seconds for the cluster to become healthy. A former primary may first wait for a repository that is down."""

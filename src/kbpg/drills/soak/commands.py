@@ -12,10 +12,10 @@ from contextlib import suppress
 from tempfile import TemporaryFile
 from typing import Any
 
+from kbpg.common.errors import Exit, KbpgError, Refused
+from kbpg.common.prompts import SUDO_PASSWORD_VARIABLE, subprocess_environment
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, KbpgError, Refused
 from kbpg.inventory.model import Inventory
-from kbpg.prompts import SUDO_PASSWORD_VARIABLE, subprocess_environment
 
 PROGRAM = (sys.executable, "-m", "kbpg")
 TIMEOUT = 900.0

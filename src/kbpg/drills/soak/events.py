@@ -7,6 +7,7 @@ from random import Random
 
 from psycopg.sql import SQL
 
+from kbpg.common.errors import KbpgError, Refused
 from kbpg.credentials import storage
 from kbpg.drills import host_faults, stalls
 from kbpg.drills.hooks import DrillHooks, with_additions
@@ -14,7 +15,6 @@ from kbpg.drills.soak import cluster, inventory_changes, outdated_files, store_l
 from kbpg.drills.soak.state import Event, Soak
 from kbpg.drills.undo import BOOT_TIMEOUT
 from kbpg.engine.capability import Capabilities
-from kbpg.errors import KbpgError, Refused
 from kbpg.inventory.model import Inventory
 
 SERVICE_PASSWORDS = ("superuser", "replication", "rewind", "pgbouncer")

@@ -12,7 +12,7 @@ from pathlib import Path
 from kbpg.drills import host_faults, undo
 from kbpg.drills.observer import DrillCluster
 from kbpg.drills.undo import BOOT_TIMEOUT, UndoKind, UndoPlan, UndoStep
-from kbpg.hosts.host import BackgroundProcess, Writer
+from kbpg.engine.transport.host import BackgroundProcess, Writer
 
 # It acts when its standard input closes. The delay lets a power-off command finish that is still running.
 _POWER_GUARD = 'read -r _ || { sleep 5; exec "$@"; }'

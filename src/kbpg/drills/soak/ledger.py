@@ -12,8 +12,8 @@ from datetime import UTC, datetime
 from math import inf
 from random import Random
 
+from kbpg.common.errors import KbpgError
 from kbpg.drills.workload import Attempt, AttemptOutcome
-from kbpg.errors import KbpgError
 
 Row = tuple[int, int]
 """A client's number and its sequence number."""

@@ -8,11 +8,11 @@ from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 
+from kbpg.common.errors import KbpgError, Refused
+from kbpg.common.local import STATE_DIRECTORY
 from kbpg.drills.soak.inventory_changes import changed_inventory
 from kbpg.drills.soak.state import Soak
-from kbpg.errors import KbpgError, Refused
 from kbpg.inventory.model import Inventory
-from kbpg.local import STATE_DIRECTORY
 
 
 def skip_reason(inventory: Inventory, lab: bool) -> str:

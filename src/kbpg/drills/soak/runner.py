@@ -12,6 +12,8 @@ from pathlib import Path
 from random import Random
 from typing import Literal
 
+from kbpg.common.errors import KbpgError, Refused
+from kbpg.common.wait import Poll
 from kbpg.drills import undo
 from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.run import recreate_drill_database, recreate_drill_table
@@ -19,8 +21,6 @@ from kbpg.drills.soak import checks, cluster
 from kbpg.drills.soak.schedule import Step, schedule
 from kbpg.drills.soak.state import Event, Soak
 from kbpg.engine.lock import to_user_error
-from kbpg.errors import KbpgError, Refused
-from kbpg.wait import Poll
 
 WINDOW_DELAY = 10.0
 """Seconds after a backup by which the recovery window must have begun; pgBackRest records whole seconds."""

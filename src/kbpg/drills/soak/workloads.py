@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from random import Random
 
+from kbpg.common.errors import KbpgError
 from kbpg.drills.soak.state import Soak
 from kbpg.drills.workloads import cluster
 from kbpg.drills.workloads.catalogue import select_jobs
 from kbpg.drills.workloads.routes import proxy_routes
 from kbpg.drills.workloads.runner import run_jobs
-from kbpg.errors import KbpgError
 from kbpg.inventory.model import Inventory
 
 

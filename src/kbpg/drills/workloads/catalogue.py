@@ -10,7 +10,7 @@ from kbpg.drills.workloads import clients
 from kbpg.drills.workloads.dump import dump_and_restore, find_client_programs
 from kbpg.drills.workloads.routes import Route, is_read_only
 from kbpg.engine.context import Context
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport.host import Writer
 from kbpg.services.connection_strings import UriKind, ca_file_path
 
 REPORT_TABLE = "reported"

@@ -12,10 +12,10 @@ from typing import Any
 import psycopg
 from psycopg.sql import SQL, Composed, Identifier, Literal
 
+from kbpg.common.local import run_in_background
+from kbpg.common.wait import Poll
 from kbpg.drills.workloads.outcomes import RecoveryConflict, WorkloadError, expect
 from kbpg.drills.workloads.routes import Connection, Route
-from kbpg.local import run_in_background
-from kbpg.wait import Poll
 
 COPY_ROWS = 40_000
 """Rows of 1 kB."""

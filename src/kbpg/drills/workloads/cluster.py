@@ -7,18 +7,18 @@ from typing import Any
 import psycopg
 from psycopg.sql import SQL, Composed, Identifier
 
+from kbpg.common.errors import HostError, NotConverged, Refused
+from kbpg.common.meter import format_bytes
+from kbpg.common.wait import Poll
 from kbpg.drills import database
 from kbpg.drills.observer import DrillCluster
 from kbpg.drills.workloads.catalogue import DIRECT_CONNECTIONS, REPORT_ROWS, REPORT_TABLE, WAL_PER_MINUTE
 from kbpg.drills.workloads.clients import numbered_rows
-from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.hosts import sql
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.host import Writer
 from kbpg.inventory.model import Inventory
-from kbpg.meter import format_bytes
 from kbpg.services.layout import host_paths, repository_path
 from kbpg.services.machine import DiskFact
-from kbpg.wait import Poll
 
 SPARE_DISK_SPACE = 1 << 30
 """Bytes for the tables, and as a margin."""

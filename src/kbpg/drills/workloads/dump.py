@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.sql import SQL, Identifier
 
+from kbpg.common.errors import HostError
 from kbpg.drills.workloads.clients import count_rows, numbered_rows
 from kbpg.drills.workloads.outcomes import Disconnected, WorkloadError, expect
 from kbpg.drills.workloads.routes import Route
-from kbpg.errors import HostError
-from kbpg.hosts.host import Output, Writer
-from kbpg.resources.container import CLIENT_ONE_OFF_OPTIONS
+from kbpg.engine.transport.host import Output, Writer
 from kbpg.services.layout import patroni_image_name
+from kbpg.steps.resources.container import CLIENT_ONE_OFF_OPTIONS
 
 TABLES = ("orders", "customers")
 ROWS = 50_000

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import http.client
 
+from kbpg.common.errors import HostError
 from kbpg.drills.observer import DrillCluster
 from kbpg.engine.facts import NotKnown
-from kbpg.errors import HostError
-from kbpg.hosts import rest
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport import rest
+from kbpg.engine.transport.host import Writer
 from kbpg.services.patroni import NodeFact, NodeStatus
 
 NODE_TIMEOUT = 5.0

@@ -10,13 +10,13 @@ from typing import Any
 import psycopg
 from psycopg.conninfo import make_conninfo
 
+from kbpg.common.errors import Refused
+from kbpg.common.secret import Secret
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context
-from kbpg.errors import Refused
-from kbpg.hosts.sql import short_error_message
+from kbpg.engine.transport.sql import short_error_message
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
-from kbpg.secret import Secret
 from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
 
 Connection = psycopg.Connection[Any]

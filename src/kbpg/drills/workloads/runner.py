@@ -9,6 +9,9 @@ from collections.abc import Callable, Sequence
 from concurrent import futures
 from dataclasses import dataclass, field
 
+from kbpg.common.errors import KbpgError, Refused
+from kbpg.common.local import run_in_background
+from kbpg.common.wait import Poll
 from kbpg.drills.observer import DrillCluster
 from kbpg.drills.run import read_stored_rows
 from kbpg.drills.workload import AccessPath, compare_attempts_with_rows, monotonic_since
@@ -18,10 +21,7 @@ from kbpg.drills.workloads.outcomes import Outcome, Tally, classify
 from kbpg.drills.workloads.role_changes import RoleWatch
 from kbpg.drills.workloads.routes import Route, Routes
 from kbpg.drills.workloads.writers import Writers
-from kbpg.errors import KbpgError, Refused
-from kbpg.hosts.sql import short_error_message
-from kbpg.local import run_in_background
-from kbpg.wait import Poll
+from kbpg.engine.transport.sql import short_error_message
 
 FINISH_TIMEOUT = 300.0
 """Seconds for the last runs to finish after the drill's time is up."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
+from kbpg.common.errors import NotConverged
 from kbpg.drills.workload import AccessPath, Attempt, AttemptOutcome, ClientMix, Connect, Workload
 from kbpg.drills.workloads.outcomes import Outcome, Tally
 from kbpg.drills.workloads.routes import Route, Routes
 from kbpg.engine.context import Context
-from kbpg.errors import NotConverged
 from kbpg.services.connection_strings import UriKind
 
 PAUSE = 0.1

@@ -15,7 +15,13 @@ from typing import Any, cast
 
 import psycopg
 
+from kbpg.common.secret import Secret
+from kbpg.common.wait import Poll
 from kbpg.credentials.certificate_store import describe_insecure_mode
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.host import Reader
+from kbpg.engine.transport.sql import AUTHENTICATION_FAILED, Login
+from kbpg.engine.transport.tunnel import PortForward, wrap_with_tls
 from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
 from kbpg.health.acceptance.check import (
     AcceptanceCheck,
@@ -25,17 +31,11 @@ from kbpg.health.acceptance.check import (
     verdict_from_problems,
 )
 from kbpg.health.acceptance.subject import AcceptanceSubject, Place
-from kbpg.hosts import sql
-from kbpg.hosts.host import Reader
-from kbpg.hosts.sql import AUTHENTICATION_FAILED, Login
-from kbpg.hosts.tunnel import PortForward, wrap_with_tls
 from kbpg.inventory.access_rules import custom_records, pgbouncer_auth_type
 from kbpg.inventory.hba import CERT, LDAP
 from kbpg.inventory.types import STREAM_ROLE, read_only_database_name
-from kbpg.secret import Secret
 from kbpg.services import pgbouncer
 from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
-from kbpg.wait import Poll
 
 # --- PostgreSQL startup handshake ---
 # Implemented here because libpq hides which authentication method the server requests. The messages are those of the

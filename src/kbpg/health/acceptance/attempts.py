@@ -9,8 +9,8 @@ from typing import Generic, TypeVar
 
 import psycopg
 
-from kbpg.errors import HostError
-from kbpg.hosts import sql
+from kbpg.common.errors import HostError
+from kbpg.engine.transport import sql
 
 ATTEMPT_TIMEOUT = 15.0
 """Seconds for one attempt. A working server responds in milliseconds, but a new login may wait out a 5 s timeout."""

@@ -9,6 +9,9 @@ from typing import Any
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.verdict import ClusterVerdict
 from kbpg.cluster.assessment.verifications import summarize_promises
+from kbpg.common.wait import Poll
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.sql import AUTHENTICATION_FAILED
 from kbpg.health.acceptance.check import (
     NO_REPLICA,
     AcceptanceCheck,
@@ -19,8 +22,6 @@ from kbpg.health.acceptance.check import (
 from kbpg.health.acceptance.subject import AcceptanceSubject
 from kbpg.health.checks.postgres import check_pgvector_installed, check_pgvector_version
 from kbpg.health.checks.proxies import check_read_write_routing
-from kbpg.hosts import sql
-from kbpg.hosts.sql import AUTHENTICATION_FAILED
 from kbpg.inventory.access_rules import pgbouncer_auth_type
 from kbpg.inventory.pooler_processes import (
     clients_per_process,
@@ -30,7 +31,6 @@ from kbpg.services.consensus import consensus_store
 from kbpg.services.haproxy import Server
 from kbpg.services.layout import HAPROXY, PGBOUNCER
 from kbpg.services.patroni import hosts_by_member
-from kbpg.wait import Poll
 
 REPLICA_CATCH_UP_TIMEOUT = 5.0
 """Seconds for a replica to replay up to the primary's WAL position at the start; measured: milliseconds."""

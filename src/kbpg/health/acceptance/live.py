@@ -10,6 +10,9 @@ from typing import Any
 import psycopg
 from psycopg.sql import SQL, Composable, Identifier, Literal
 
+from kbpg.common.wait import Poll
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.sql import Login
 from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
 from kbpg.health.acceptance.check import (
     NO_REPLICA,
@@ -20,12 +23,9 @@ from kbpg.health.acceptance.check import (
 )
 from kbpg.health.acceptance.subject import AcceptanceSubject
 from kbpg.health.acceptance.trial_table import VECTOR_DIMENSIONS
-from kbpg.hosts import sql
-from kbpg.hosts.sql import Login
 from kbpg.inventory.types import read_only_database_name
 from kbpg.on_host.as_owner import as_owner
 from kbpg.services.templates import sql_identifier, sql_literal
-from kbpg.wait import Poll
 
 # --- Writes, replication and vector search ---
 

@@ -9,11 +9,13 @@ from datetime import UTC, datetime
 
 import psycopg
 
+from kbpg.common.errors import Exit, HostError
 from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.journal import Redactor
-from kbpg.errors import Exit, HostError
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.host import Reader
 from kbpg.health.acceptance import access, cluster, live, virtual_ip
 from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
 from kbpg.health.acceptance.check import (
@@ -25,8 +27,6 @@ from kbpg.health.acceptance.check import (
     skipped_verdict,
 )
 from kbpg.health.acceptance.subject import AcceptanceSubject, collect_check_inputs
-from kbpg.hosts import sql
-from kbpg.hosts.host import Reader
 
 ALL_CHECKS: tuple[AcceptanceCheck, ...] = (
     *cluster.NODE_CHECKS,

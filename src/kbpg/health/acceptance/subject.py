@@ -8,19 +8,19 @@ from functools import cached_property
 from typing import Any, TypeVar
 
 from kbpg.cluster.assessment.problem import ProblemKind
+from kbpg.common.errors import HostError
 from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, NotKnown, ShellFact
 from kbpg.engine.model import CLUSTER
-from kbpg.errors import HostError
+from kbpg.engine.transport.host import Output, Reader
+from kbpg.engine.transport.sql import Login
 from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
 from kbpg.health.acceptance.trial_table import TrialTable
 from kbpg.health.check import CheckFunction
 from kbpg.health.collect import take_snapshot
 from kbpg.health.diagnose import run_checks_with_logs
 from kbpg.health.snapshot import Snapshot
-from kbpg.hosts.host import Output, Reader
-from kbpg.hosts.sql import Login
 from kbpg.inventory.access_rules import application_needs_pooler
 from kbpg.inventory.types import read_only_database_name
 from kbpg.services import pgbouncer

@@ -10,11 +10,11 @@ from typing import Any
 import psycopg
 from psycopg.sql import SQL, Composed, Identifier, Literal
 
+from kbpg.common.errors import HostError
 from kbpg.engine.context import Context
-from kbpg.errors import HostError
+from kbpg.engine.transport import sql
+from kbpg.engine.transport.host import Reader
 from kbpg.health.acceptance.attempts import AttemptFailed, describe_failure
-from kbpg.hosts import sql
-from kbpg.hosts.host import Reader
 
 TABLE_PREFIX = "kbpg_validate_"
 VECTOR_DIMENSIONS = 16

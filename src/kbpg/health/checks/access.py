@@ -11,7 +11,7 @@ from kbpg.engine.model import CLUSTER
 from kbpg.health.check import Observation
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.access_rules import certificate_roles
-from kbpg.resources.client_certificates import merged_with_proxies
+from kbpg.steps.resources.client_certificates import merged_with_proxies
 
 
 def expiring_client_certificates(snapshot: Snapshot, now: datetime) -> Iterable[Observation]:

@@ -14,35 +14,6 @@ from kbpg.health.queries import NeighboursFact
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.document import paths_overlap
 from kbpg.inventory.hosts import Host
-from kbpg.resources.adoption import AdoptionCheck
-from kbpg.resources.container import Container, LoadedConfiguration
-from kbpg.resources.databases import Database, Extension, Role
-from kbpg.resources.early_repair import EarlyRepair
-from kbpg.resources.files import DataDirectoryOwner, File
-from kbpg.resources.first_primary import FirstPrimary
-from kbpg.resources.identity import NotBlockedByPreRestoreData, RemovedFile
-from kbpg.resources.image import Images
-from kbpg.resources.live_restore import LiveRestore
-from kbpg.resources.ownership import ServiceFilesOwner
-from kbpg.resources.parameter_recovery import StartupParameters
-from kbpg.resources.patroni import (
-    DynamicConfig,
-    NoLeftoverPgBouncerPause,
-    NotPaused,
-    NoUnfinishedRaftRebuild,
-    PendingRestart,
-)
-from kbpg.resources.preflight import (
-    ADOPT_COMMAND,
-    Preflight,
-    PreflightSubject,
-    has_unrecorded_data,
-    is_partly_adopted,
-)
-from kbpg.resources.roles import AuthQuery, ManagedRole, NoPasswordsInStatStatements
-from kbpg.resources.system import Docker
-from kbpg.resources.userlist import UserlistVerifiers
-from kbpg.resources.versions import RecordedVersions
 from kbpg.services.docker import LABEL_SPEC, ImagesFact
 from kbpg.services.files import FileFact
 from kbpg.services.layout import HAPROXY, PATRONI, PGBOUNCER
@@ -50,6 +21,35 @@ from kbpg.services.machine import cpu_architecture
 from kbpg.services.raft import rebuild_start_time
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.steps.images import haproxy_image, patroni_image, pgbouncer_image
+from kbpg.steps.resources.adoption import AdoptionCheck
+from kbpg.steps.resources.container import Container, LoadedConfiguration
+from kbpg.steps.resources.databases import Database, Extension, Role
+from kbpg.steps.resources.early_repair import EarlyRepair
+from kbpg.steps.resources.files import DataDirectoryOwner, File
+from kbpg.steps.resources.first_primary import FirstPrimary
+from kbpg.steps.resources.identity import NotBlockedByPreRestoreData, RemovedFile
+from kbpg.steps.resources.image import Images
+from kbpg.steps.resources.live_restore import LiveRestore
+from kbpg.steps.resources.ownership import ServiceFilesOwner
+from kbpg.steps.resources.parameter_recovery import StartupParameters
+from kbpg.steps.resources.patroni import (
+    DynamicConfig,
+    NoLeftoverPgBouncerPause,
+    NotPaused,
+    NoUnfinishedRaftRebuild,
+    PendingRestart,
+)
+from kbpg.steps.resources.preflight import (
+    ADOPT_COMMAND,
+    Preflight,
+    PreflightSubject,
+    has_unrecorded_data,
+    is_partly_adopted,
+)
+from kbpg.steps.resources.roles import AuthQuery, ManagedRole, NoPasswordsInStatStatements
+from kbpg.steps.resources.system import Docker
+from kbpg.steps.resources.userlist import UserlistVerifiers
+from kbpg.steps.resources.versions import RecordedVersions
 from kbpg.steps.s00_credentials import (
     CaKeyNotLost,
     CredentialsFact,

@@ -11,9 +11,9 @@ from kbpg.health.check import NO_SINGLE_PRIMARY, Check, Observation
 from kbpg.health.checks.remedies import index_build_command
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
-from kbpg.resources.collations import Collation, parse_collations
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import sql_identifier
+from kbpg.steps.resources.collations import Collation, parse_collations
 
 
 def _rows_of(snapshot: Snapshot, facts: Sequence[RowsFact], host: str) -> list[tuple[Any, ...]]:

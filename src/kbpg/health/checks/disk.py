@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from kbpg.common.meter import format_bytes
 from kbpg.health.check import Observation
 from kbpg.health.finding import Severity
 from kbpg.health.incident_queries import DiskContentsFact, DiskEntry
 from kbpg.health.queries import DiskUsage
 from kbpg.health.snapshot import Snapshot
-from kbpg.meter import format_bytes
 from kbpg.services.consensus import consensus_store
 
 WARNING_FRACTION, CRITICAL_FRACTION = 0.10, 0.03

@@ -12,11 +12,11 @@ from kbpg.health.check import HOST_FAULT, Check, Observation, observe_problems
 from kbpg.health.checks import raft
 from kbpg.health.finding import Severity, step_repair
 from kbpg.health.snapshot import Snapshot
-from kbpg.resources.etcd import EtcdContainer
-from kbpg.resources.first_primary import StoreInspector
 from kbpg.services.consensus import consensus_store
 from kbpg.services.consensus_record import describe_migration, find_record, is_migration_due
 from kbpg.services.layout import ETCD
+from kbpg.steps.resources.etcd import EtcdContainer
+from kbpg.steps.resources.first_primary import StoreInspector
 
 MEMBER_FAULT = (*HOST_FAULT, "etcd-down", "certificate-expires")
 

@@ -10,10 +10,10 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING
 
+from kbpg.common.errors import AccessDenied, HostKeyError
 from kbpg.credentials.certificate_store import WARN_BEFORE, certificate_file_name, describe_insecure_mode
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import CONTROLLER
-from kbpg.errors import AccessDenied, HostKeyError
 from kbpg.health.check import HOST_FAULT, NO_SINGLE_PRIMARY, Check, CheckFunction, Observation
 from kbpg.health.checks.access import expiring_client_certificates
 from kbpg.health.checks.containers import build_preflight_subject, last_log_lines
@@ -29,20 +29,6 @@ from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.document import format_exact_size
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import CA, CLIENT
-from kbpg.resources import preflight
-from kbpg.resources.files import DataDirectoryOwner, DirectoryFact, File
-from kbpg.resources.identity import is_adoption_in_progress
-from kbpg.resources.live_restore import LiveRestore, describe_daemon_json_problem
-from kbpg.resources.ownership import ServiceFilesOwner
-from kbpg.resources.preflight import (
-    PreflightProblem,
-    PreflightSubject,
-    check_majority_has_data,
-    cluster_record_fact,
-    data_directory_fact,
-    find_taken_ports,
-)
-from kbpg.resources.userlist import UserlistVerifiers
 from kbpg.services.data_directory import (
     Ownership,
     describe_data_directory,
@@ -53,6 +39,20 @@ from kbpg.services.files import FileFact
 from kbpg.services.layout import PATRONI
 from kbpg.services.machine import HardwareFact, SystemFact
 from kbpg.services.patroni import CLONING_STATE
+from kbpg.steps.resources import preflight
+from kbpg.steps.resources.files import DataDirectoryOwner, DirectoryFact, File
+from kbpg.steps.resources.identity import is_adoption_in_progress
+from kbpg.steps.resources.live_restore import LiveRestore, describe_daemon_json_problem
+from kbpg.steps.resources.ownership import ServiceFilesOwner
+from kbpg.steps.resources.preflight import (
+    PreflightProblem,
+    PreflightSubject,
+    check_majority_has_data,
+    cluster_record_fact,
+    data_directory_fact,
+    find_taken_ports,
+)
+from kbpg.steps.resources.userlist import UserlistVerifiers
 from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE, CredentialsFact, host_tls_path
 
 if TYPE_CHECKING:

@@ -6,11 +6,11 @@ import shlex
 from collections.abc import Iterable
 
 from kbpg.engine.model import CLUSTER
+from kbpg.engine.transport.host import format_ssh_command
 from kbpg.health.check import CONTAINER_FAULT, Check, Observation
 from kbpg.health.checks.containers import observe_container_drift
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
-from kbpg.hosts.host import format_ssh_command
 from kbpg.inventory.hosts import ProxyHost
 from kbpg.services.layout import KEEPALIVED
 from kbpg.services.virtual_ip import (

@@ -9,8 +9,8 @@ from kbpg.health.check import CONTAINER_FAULT, Check, Observation
 from kbpg.health.checks.containers import build_preflight_subject
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
-from kbpg.resources import preflight
 from kbpg.services.path_mtu import MTU_ADVICE, find_mtu_problem
+from kbpg.steps.resources import preflight
 
 
 def check_blocked_ports(snapshot: Snapshot) -> Iterable[Observation]:

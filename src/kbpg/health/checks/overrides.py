@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from kbpg.common.secret import MASK, should_mask_setting_value
 from kbpg.health.check import Observation
 from kbpg.health.checks.remedies import format_psql_command
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.parameter_effects import Sessions, find_consequence
 from kbpg.inventory.services import MANAGED_PARAMETERS
-from kbpg.secret import MASK, should_mask_setting_value
 from kbpg.services.alter_system import SAFE_SETTINGS, Override, parse_overrides
 from kbpg.services.layout import PATRONI
 

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.verdict import ClusterVerdict
 from kbpg.engine.model import CLUSTER
+from kbpg.engine.transport.sql import AUTHENTICATION_FAILED
 from kbpg.health.check import (
     CONTAINER_FAULT,
     HOST_FAULT,
@@ -28,14 +29,13 @@ from kbpg.health.checks.remedies import is_rejoining
 from kbpg.health.checks.startup import observe_start_failure
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
-from kbpg.hosts.sql import AUTHENTICATION_FAILED
 from kbpg.inventory.document import version_tuple
-from kbpg.resources.patroni import DynamicConfig
 from kbpg.services.alter_system import SAFE_SETTINGS
 from kbpg.services.data_directory import DataFact
 from kbpg.services.divergence import BranchFact, describe_divergence, most_written
 from kbpg.services.layout import PATRONI, host_paths
 from kbpg.services.patroni import CLONING_STATE, UNCONFIRMED_PAUSE_KEY
+from kbpg.steps.resources.patroni import DynamicConfig
 
 FIXED_PATRONI = "4.1.6"
 

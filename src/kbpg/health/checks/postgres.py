@@ -9,19 +9,19 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from kbpg.engine.model import ABSENT, CLUSTER
+from kbpg.engine.transport.sql import AUTHENTICATION_FAILED
 from kbpg.health.check import NO_SINGLE_PRIMARY, NODE_FAULT, Check, Observation
 from kbpg.health.checks.overrides import alter_system_settings, reset_parameter_remedy
 from kbpg.health.checks.remedies import index_build_command
 from kbpg.health.finding import Severity, step_repair
 from kbpg.health.snapshot import Snapshot
-from kbpg.hosts.sql import AUTHENTICATION_FAILED
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.rules import FIXED_HNSW
-from kbpg.resources.databases import Database, Role, UnmanagedObjects
-from kbpg.resources.roles import ManagedRole, NoPasswordsInStatStatements
-from kbpg.resources.versions import RunningVersions, VersionHistory, parse_versions
 from kbpg.services.layout import CONTAINER_UID, PATRONI
 from kbpg.services.templates import sql_identifier
+from kbpg.steps.resources.databases import Database, Role, UnmanagedObjects
+from kbpg.steps.resources.roles import ManagedRole, NoPasswordsInStatStatements
+from kbpg.steps.resources.versions import RunningVersions, VersionHistory, parse_versions
 
 
 def check_missing_databases(snapshot: Snapshot) -> Iterable[Observation]:

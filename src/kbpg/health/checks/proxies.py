@@ -8,6 +8,8 @@ from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.reader import held_databases
 from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.model import ABSENT, CLUSTER
+from kbpg.engine.transport.sql import AUTHENTICATION_FAILED
+from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.health.check import (
     CONTAINER_FAULT,
     HOST_FAULT,
@@ -22,16 +24,14 @@ from kbpg.health.checks.containers import apply_step_remedy, last_log_lines
 from kbpg.health.finding import Action, Repair, Severity, step_repair
 from kbpg.health.queries import OutdatedPgbouncerFact
 from kbpg.health.snapshot import Snapshot
-from kbpg.hosts.sql import AUTHENTICATION_FAILED
-from kbpg.hosts.trust import TLS_DIRECTORY
 from kbpg.inventory.pools import pool_sizes
 from kbpg.inventory.types import read_only_database_name
-from kbpg.resources.patroni import NoLeftoverPgBouncerPause
-from kbpg.resources.roles import AuthQuery
 from kbpg.services.haproxy import Server
 from kbpg.services.layout import HAPROXY, PGBOUNCER, host_paths
 from kbpg.services.postgres import UNLISTED_CONNECTIONS
 from kbpg.services.sql_facts import RowsFact
+from kbpg.steps.resources.patroni import NoLeftoverPgBouncerPause
+from kbpg.steps.resources.roles import AuthQuery
 
 # --- HAProxy ---
 

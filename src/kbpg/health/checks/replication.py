@@ -27,10 +27,10 @@ from kbpg.health.finding import Action, Repair, Severity, step_repair
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.cdc import member_slot_name
 from kbpg.inventory.document import format_exact_size
-from kbpg.resources.patroni import DynamicConfig
 from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import CLONING_STATE
 from kbpg.services.templates import sql_literal
+from kbpg.steps.resources.patroni import DynamicConfig
 
 # --- Lag, synchronous standbys and slots ---
 

@@ -10,9 +10,9 @@ from kbpg.engine.model import CLUSTER, Change
 from kbpg.health.check import Observation
 from kbpg.health.finding import step_repair
 from kbpg.health.snapshot import Snapshot
-from kbpg.resources.parameter_recovery import StartupParameters, unapplied_parameters_fact
 from kbpg.services.layout import PATRONI
 from kbpg.services.startup_log import startup_error
+from kbpg.steps.resources.parameter_recovery import StartupParameters, unapplied_parameters_fact
 
 _PARAMETERS_BY_TOPIC = {
     "shared memory": "huge_pages huge_page_size shared_buffers shared_memory_type",

@@ -6,11 +6,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
+from kbpg.common.wal import is_segment, segment_name, segment_number, timeline_of
 from kbpg.on_host.backup import host
 from kbpg.on_host.backup.messages import ArchiveComparison
 from kbpg.on_host.backup.repository import ArchivedFile, Repo, checksum_of, repos
 from kbpg.on_host.protocol import AgentError
-from kbpg.wal import is_segment, segment_name, segment_number, timeline_of
 
 
 def compare_with_archive(replayed_lsn: int) -> ArchiveComparison:

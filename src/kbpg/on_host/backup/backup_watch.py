@@ -10,7 +10,7 @@ import re
 import time
 from contextlib import suppress
 
-from kbpg.meter import StallTimer
+from kbpg.common.meter import StallTimer
 from kbpg.on_host.backup import cluster, replica_backup
 from kbpg.on_host.backup.repository import Repo
 from kbpg.on_host.protocol import AgentError

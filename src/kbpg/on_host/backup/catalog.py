@@ -10,8 +10,7 @@ from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from typing import Any
 
-from kbpg.on_host.protocol import AgentError
-from kbpg.wal import (
+from kbpg.common.wal import (
     DEFAULT_SEGMENT_SIZE,
     History,
     history_name,
@@ -20,6 +19,7 @@ from kbpg.wal import (
     segment_number,
     timeline_of,
 )
+from kbpg.on_host.protocol import AgentError
 
 TEST_PASSED, TEST_FAILED = "proven", "proof-failed"
 """pgBackRest annotations that hold the result of a backup's restore test."""

@@ -12,13 +12,20 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import takewhile
 
-from kbpg.durable import fsync
+from kbpg.common.durable import fsync
+from kbpg.common.wal import (
+    DEFAULT_SEGMENT_SIZE,
+    History,
+    history_name,
+    parse_lsn,
+    segment_number,
+    timeline_of,
+)
 from kbpg.on_host.backup import cluster, host
 from kbpg.on_host.backup.parallelism import wal_processes
 from kbpg.on_host.backup.repository import ArchivedFile, Repo, repos
 from kbpg.on_host.backup.spool import contains_named_segment
 from kbpg.on_host.protocol import AgentError
-from kbpg.wal import DEFAULT_SEGMENT_SIZE, History, history_name, parse_lsn, segment_number, timeline_of
 
 PREFETCH_SEGMENTS = 64
 """Segments that are fetched ahead of replay."""

@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from kbpg.common.wait import Poll
+from kbpg.common.wal import parse_lsn
 from kbpg.on_host.backup import host
 from kbpg.on_host.own_sessions import (
     OWN_SETTINGS,
@@ -20,8 +22,6 @@ from kbpg.on_host.own_sessions import (
     own_settings,
 )
 from kbpg.on_host.protocol import AgentError
-from kbpg.wait import Poll
-from kbpg.wal import parse_lsn
 
 if TYPE_CHECKING:  # slow imports are left to the functions that need them: most commands are short
     import psycopg

@@ -12,11 +12,11 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from kbpg.durable import fsync
+from kbpg.common.durable import fsync
+from kbpg.common.wal import History, history_name
 from kbpg.on_host.backup import cluster, host, tablespaces
 from kbpg.on_host.backup.instance import Instance
 from kbpg.on_host.protocol import AgentError
-from kbpg.wal import History, history_name
 
 PREFIX = "copy-"
 RESTORED, TESTED, VACATED = "restored", "proof", "vacated"

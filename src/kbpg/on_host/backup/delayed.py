@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from kbpg.common.wal import format_lsn, is_segment, parse_lsn
 from kbpg.on_host.backup import cluster, host, tablespaces
 from kbpg.on_host.backup.catalog import SeenBackup, format_time
 from kbpg.on_host.backup.instance import Instance
@@ -23,7 +24,6 @@ from kbpg.on_host.backup.planner import Target
 from kbpg.on_host.backup.recovery import Progress
 from kbpg.on_host.backup.sources import WalSources
 from kbpg.on_host.protocol import AgentError
-from kbpg.wal import format_lsn, is_segment, parse_lsn
 
 EMPTIED = frozenset({"pg_wal", "pg_replslot", "pg_tblspc", "pg_dynshmem", "pg_stat_tmp", "pgsql_tmp"})
 """Directories that are copied without their contents."""

@@ -10,11 +10,11 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from kbpg.common.wal import is_segment
 from kbpg.on_host.backup import cluster, host
 from kbpg.on_host.backup.repository import LockBusy, Repo, repos
 from kbpg.on_host.backup.spool import Spool, file_age, ready_files
 from kbpg.on_host.protocol import AgentError
-from kbpg.wal import is_segment
 
 PROBE_INTERVAL = 10.0
 MARKER_LIFETIME = 60.0

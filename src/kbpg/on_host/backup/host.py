@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from kbpg.durable import fsync
+from kbpg.common.durable import fsync
 from kbpg.on_host.codec import from_json
 from kbpg.on_host.protocol import AgentError
 

@@ -9,7 +9,7 @@ import base64
 from collections.abc import Iterator
 from pathlib import Path
 
-from kbpg.durable import fsync
+from kbpg.common.durable import fsync
 from kbpg.on_host.backup import host
 from kbpg.on_host.backup.messages import InfoKind, LostInfoFile
 from kbpg.on_host.backup.repository import ArchivedFile, Repo, is_damage

@@ -12,14 +12,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from kbpg.durable import fsync
+from kbpg.common.durable import fsync
+from kbpg.common.wait import Poll
 from kbpg.on_host.backup import cluster, host
 from kbpg.on_host.own_sessions import (
     format_options,
     own_settings,
 )
 from kbpg.on_host.protocol import AgentError
-from kbpg.wait import Poll
 
 if TYPE_CHECKING:
     import psycopg

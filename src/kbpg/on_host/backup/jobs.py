@@ -11,11 +11,11 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 
+from kbpg.common.wait import Poll
 from kbpg.on_host.backup import host
 from kbpg.on_host.backup.messages import DONE, FAILED, INTERRUPTED, RUNNING, JobState, RunJob
 from kbpg.on_host.codec import from_json, to_json
 from kbpg.on_host.protocol import Handler, describe_error
-from kbpg.wait import Poll
 
 
 class Job:

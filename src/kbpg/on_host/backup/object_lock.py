@@ -11,11 +11,11 @@ from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from http import HTTPStatus
 
+from kbpg.common.wal import history_name
 from kbpg.on_host.backup import host, s3
 from kbpg.on_host.backup.catalog import SeenBackup
 from kbpg.on_host.backup.repository import Repo
 from kbpg.on_host.protocol import AgentError, describe_error
-from kbpg.wal import history_name
 
 STATE_FILE = "object-lock"
 _NOT_LOCKED = re.compile(r"NoSuchObjectLockConfiguration|missing Object ?Lock ?Configuration")

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Literal
 
+from kbpg.common.wal import History, format_lsn, parse_lsn, segment_name
 from kbpg.on_host.backup.catalog import Catalog, Period, Position, SeenBackup, format_time
 from kbpg.on_host.protocol import AgentError
-from kbpg.wal import History, format_lsn, parse_lsn, segment_name
 
 MISSING_WAL = "the WAL archive is missing"
 

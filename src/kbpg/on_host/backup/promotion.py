@@ -12,6 +12,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
+from kbpg.common.wal import is_segment, timeline_of
 from kbpg.on_host.backup import cluster, host
 from kbpg.on_host.backup.catalog import EPOCH, Cutover, Position
 from kbpg.on_host.backup.instance import Instance, quote_ident, quote_literal
@@ -19,7 +20,6 @@ from kbpg.on_host.backup.messages import LoginRole
 from kbpg.on_host.backup.sources import WalSources
 from kbpg.on_host.backup.spool import Spool, contains_named_segment, ready_files
 from kbpg.on_host.protocol import AgentError
-from kbpg.wal import is_segment, timeline_of
 
 SUSPENDED_JOBS_FILE = "kbpg-suspended.json"
 """In a data directory: the statements, by database, that re-enable its subscriptions and pg_cron jobs."""

@@ -8,7 +8,8 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from kbpg.durable import fsync
+from kbpg.common.durable import fsync
+from kbpg.common.wal import History, format_lsn, history_name, timeline_of
 from kbpg.on_host.backup import cluster, datadirs, host, tablespaces
 from kbpg.on_host.backup.catalog import SeenBackup
 from kbpg.on_host.backup.instance import Instance
@@ -18,7 +19,6 @@ from kbpg.on_host.backup.repository import Repo, page_error_options, repos, run_
 from kbpg.on_host.backup.sources import WalSources
 from kbpg.on_host.backup.wal_feeder import WalFeeder
 from kbpg.on_host.protocol import AgentError
-from kbpg.wal import History, format_lsn, history_name, timeline_of
 
 Progress = Callable[[str, float], None]
 """Receives the phase and its percentage, many times a second. It may raise to abort the recovery."""

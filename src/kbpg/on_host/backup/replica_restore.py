@@ -14,6 +14,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from kbpg.common.wait import Poll
+from kbpg.common.wal import History, history_name, segment_number, timeline_of
 from kbpg.on_host.backup import cluster, datadirs, host
 from kbpg.on_host.backup.backup_choice import choose_intact_backup
 from kbpg.on_host.backup.catalog import Catalog, SeenBackup
@@ -23,8 +25,6 @@ from kbpg.on_host.backup.repository import Repo, repos, run_with_progress
 from kbpg.on_host.backup.sources import WalSources
 from kbpg.on_host.codec import from_json, to_json
 from kbpg.on_host.protocol import AgentError, describe_error
-from kbpg.wait import Poll
-from kbpg.wal import History, history_name, segment_number, timeline_of
 
 STATE_FILE = "replica-restore.json"
 """patroni.yml.j2 has this name too."""

@@ -21,12 +21,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
-from kbpg.meter import StallTimer
+from kbpg.common.meter import StallTimer
+from kbpg.common.wait import Poll
+from kbpg.common.wal import is_segment
 from kbpg.on_host.backup import cluster, host, parallelism, sftp_relay
 from kbpg.on_host.backup.catalog import DISK_FULL, OTHER_KEY, SeenBackup
 from kbpg.on_host.protocol import AgentError
-from kbpg.wait import Poll
-from kbpg.wal import is_segment
 
 T = TypeVar("T")
 

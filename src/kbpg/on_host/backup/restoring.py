@@ -10,6 +10,8 @@ from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from typing import Any
 
+from kbpg.common.wait import Poll
+from kbpg.common.wal import format_lsn
 from kbpg.on_host.backup import cluster, datadirs, host, partial, promotion, tablespaces
 from kbpg.on_host.backup.backup_choice import choose_intact_backup, pass_over
 from kbpg.on_host.backup.catalog import EPOCH, Cutover, Position, SeenBackup
@@ -49,8 +51,6 @@ from kbpg.on_host.backup.uploader import HEARTBEAT_INTERVAL
 from kbpg.on_host.backup.verification import verify_and_store
 from kbpg.on_host.codec import from_json
 from kbpg.on_host.protocol import AgentError
-from kbpg.wait import Poll
-from kbpg.wal import format_lsn
 
 ARCHIVE_IDLE_TIMEOUT = 2 * HEARTBEAT_INTERVAL + 5
 """Seconds without an upload after which a cluster counts as lost."""

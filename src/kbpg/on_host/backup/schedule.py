@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 
+from kbpg.common.wal import History
 from kbpg.on_host.backup.catalog import SeenBackup
 from kbpg.on_host.backup.host import AgentSettings
-from kbpg.wal import History
 
 FULL_BACKUP_TOLERANCE = timedelta(hours=1)
 """A full backup may be this early; otherwise it would slip to the next day."""

@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from threading import Thread
 from typing import Any
 
+from kbpg.common.wal import History
 from kbpg.on_host.backup import backups, cluster, datadirs, host, info_files
 from kbpg.on_host.backup.catalog import SeenBackup
 from kbpg.on_host.backup.cluster import LocalStatus
@@ -20,7 +21,6 @@ from kbpg.on_host.backup.sources import WalSources
 from kbpg.on_host.backup.spool import Spool, contains_named_segment, local_history, ready_files
 from kbpg.on_host.codec import from_json
 from kbpg.on_host.protocol import AgentError, describe_error
-from kbpg.wal import History
 
 POLL_INTERVAL = 60.0
 RECHECK_INTERVAL = 10.0

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from threading import Thread
 
+from kbpg.common.wait import Poll
 from kbpg.on_host.backup import cluster, datadirs, host, promotion
 from kbpg.on_host.backup.catchup import fetch_removed_wal
 from kbpg.on_host.backup.cluster import LocalStatus
@@ -22,7 +23,6 @@ from kbpg.on_host.backup.spool import Spool, file_age
 from kbpg.on_host.backup.uploader import Uploader, clean_spool
 from kbpg.on_host.backup.verifier import Verifier
 from kbpg.on_host.protocol import AgentError, describe_error
-from kbpg.wait import Poll
 
 STATUS_INTERVAL = 5.0
 TASK_INTERVAL = 2.0

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from threading import Thread
 
-from kbpg.wait import Poll
+from kbpg.common.wait import Poll
 
 ADDRESS = "127.0.0.1"
 RESPONSE_TIMEOUT = 60.0

@@ -14,13 +14,7 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
-from kbpg.on_host.backup import host
-from kbpg.on_host.backup.catalog import Catalog, Cutover, SeenBackup
-from kbpg.on_host.backup.planner import MISSING_WAL, Planner, RecoveryPlan, WalRecord
-from kbpg.on_host.backup.repository import ArchivedFile, Repo, repos
-from kbpg.on_host.backup.spool import Spool, contains_named_segment
-from kbpg.on_host.protocol import AgentError
-from kbpg.wal import (
+from kbpg.common.wal import (
     History,
     format_lsn,
     is_segment,
@@ -29,6 +23,12 @@ from kbpg.wal import (
     segment_number,
     timeline_of,
 )
+from kbpg.on_host.backup import host
+from kbpg.on_host.backup.catalog import Catalog, Cutover, SeenBackup
+from kbpg.on_host.backup.planner import MISSING_WAL, Planner, RecoveryPlan, WalRecord
+from kbpg.on_host.backup.repository import ArchivedFile, Repo, repos
+from kbpg.on_host.backup.spool import Spool, contains_named_segment
+from kbpg.on_host.protocol import AgentError
 
 Fetch = Callable[[Path], object]
 _RECORD = re.compile(

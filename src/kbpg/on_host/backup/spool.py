@@ -11,9 +11,9 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from kbpg.durable import fsync
+from kbpg.common.durable import fsync
+from kbpg.common.wal import History, history_name, segment_number
 from kbpg.on_host.backup import host
-from kbpg.wal import History, history_name, segment_number
 
 _PAGE_HEADER = struct.Struct("=8xQ8xQI")
 """xlp_pageaddr, xlp_sysid and xlp_seg_size of `XLogLongPageHeaderData`."""

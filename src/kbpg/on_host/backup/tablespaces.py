@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from kbpg.durable import fsync
+from kbpg.common.durable import fsync
 from kbpg.on_host.backup import host
 from kbpg.on_host.protocol import AgentError
 

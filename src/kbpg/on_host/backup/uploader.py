@@ -11,6 +11,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from kbpg.common.wait import Poll
+from kbpg.common.wal import is_segment, timeline_of
 from kbpg.on_host.backup import cluster, host
 from kbpg.on_host.backup.batches import in_batches, push_batch
 from kbpg.on_host.backup.messages import ArchiveRepair
@@ -18,8 +20,6 @@ from kbpg.on_host.backup.repository import ArchivedFile, Repo, checksum_of, repo
 from kbpg.on_host.backup.sources import conflict_marker
 from kbpg.on_host.backup.spool import Spool, contains_named_segment, file_age, ready_files
 from kbpg.on_host.protocol import AgentError
-from kbpg.wait import Poll
-from kbpg.wal import is_segment, timeline_of
 
 READY_GRACE = 3.0
 """Seconds that archive_command on the primary has for a file before the uploader steps in."""

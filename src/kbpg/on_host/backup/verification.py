@@ -7,6 +7,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
+from kbpg.common.wal import history_name, is_segment, segment_name, timeline_of
 from kbpg.on_host.backup import cluster, host
 from kbpg.on_host.backup.catalog import Catalog, SeenBackup
 from kbpg.on_host.backup.cluster import LocalStatus
@@ -18,7 +19,6 @@ from kbpg.on_host.backup.spool import Spool, local_history
 from kbpg.on_host.backup.verdict import BACKUPS, LAST_SEGMENT, Verdict
 from kbpg.on_host.codec import FormatError, from_json, to_json
 from kbpg.on_host.protocol import AgentError, describe_error
-from kbpg.wal import history_name, is_segment, segment_name, timeline_of
 
 REREAD_AFTER = 86400.0
 """Seconds after which files are read again although their listing is unchanged."""

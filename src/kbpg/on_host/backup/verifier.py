@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from kbpg.common.wal import history_name
 from kbpg.on_host.backup import host, object_lock, verification
 from kbpg.on_host.backup.cluster import LocalStatus
 from kbpg.on_host.backup.repository import Repo, is_damage
@@ -12,7 +13,6 @@ from kbpg.on_host.backup.spool import Spool, ready_files
 from kbpg.on_host.backup.verdict import BACKUPS, LAST_SEGMENT
 from kbpg.on_host.backup.verification import Record
 from kbpg.on_host.protocol import AgentError
-from kbpg.wal import history_name
 
 INTERVALS = {BACKUPS: 600.0, LAST_SEGMENT: 60.0}
 RECHECK_INTERVAL = 10.0

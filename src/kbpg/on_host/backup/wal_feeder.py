@@ -11,10 +11,10 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
+from kbpg.common.wal import History, is_segment, segment_number
 from kbpg.on_host.backup.parallelism import wal_processes
 from kbpg.on_host.backup.sources import WalSources
 from kbpg.on_host.protocol import AgentError
-from kbpg.wal import History, is_segment, segment_number
 
 OUTAGE_TIMEOUT = 600.0
 """Seconds that replay waits for a repository that has become unreachable."""

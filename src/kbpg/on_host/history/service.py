@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 
+from kbpg.common.wait import Poll
 from kbpg.on_host.codec import from_json, to_json
 from kbpg.on_host.history.recorder import Recorder
 from kbpg.on_host.history.settings import (
@@ -22,7 +23,6 @@ from kbpg.on_host.history.settings import (
 )
 from kbpg.on_host.history.source import Source
 from kbpg.on_host.history.store import Store
-from kbpg.wait import Poll
 
 STATUS_INTERVAL = 1.0
 FLUSH_TIMEOUT = 3.0

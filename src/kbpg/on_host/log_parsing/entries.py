@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
+from kbpg.common.secret import Mask
 from kbpg.on_host.log_parsing.formats import Heading, Level, parse_heading
 from kbpg.on_host.log_parsing.lines import LogLine, Timestamp
 from kbpg.on_host.log_parsing.masking import mask_passwords
-from kbpg.secret import Mask
 
 POSTGRESQL = "postgresql"
 """The service of PostgreSQL's own entries in the log of Patroni's container."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-from kbpg.secret import MASK, mask_verifiers
+from kbpg.common.secret import MASK, mask_verifiers
 
 _FLAGS = re.IGNORECASE | re.DOTALL | re.VERBOSE
 

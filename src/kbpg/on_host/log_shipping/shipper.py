@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 
-from kbpg.durable import replace_durably
+from kbpg.common.durable import replace_durably
 from kbpg.on_host.log_parsing.formats import Level
 from kbpg.on_host.log_parsing.lines import Timestamp, to_timestamp
 from kbpg.on_host.log_shipping import settings as files

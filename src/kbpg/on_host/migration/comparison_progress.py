@@ -16,10 +16,10 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from kbpg.meter import Meter, StallTimer
+from kbpg.common.meter import Meter, StallTimer
+from kbpg.common.wait import Poll
 from kbpg.on_host.migration.catalog import Table
 from kbpg.on_host.protocol import report_progress
-from kbpg.wait import Poll
 
 DIRECTORY = Path("/tmp/kbpg-comparison")  # noqa: S108 (private to the container)
 ACTIVITY = "comparing rows"

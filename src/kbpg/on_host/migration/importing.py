@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass
 import psycopg
 from psycopg.sql import SQL, Identifier
 
+from kbpg.common.wait import Poll
 from kbpg.on_host.migration import (
     IMPORT,
     dump,
@@ -33,7 +34,6 @@ from kbpg.on_host.migration.sequences import SequenceCopy
 from kbpg.on_host.migration.server import Server
 from kbpg.on_host.migration.verify import Seal
 from kbpg.on_host.protocol import AgentError
-from kbpg.wait import Poll
 
 STAGING, REPLACED = IMPORT, f"{IMPORT}_replaced"
 """The database that receives the copy, and the empty target database after the cutover."""

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from kbpg.durable import fsync
+from kbpg.common.durable import fsync
 from kbpg.on_host.migration import fence
 from kbpg.on_host.migration.messages import ConversionSettings
 from kbpg.on_host.migration.server import ALLOW_DDL, Server

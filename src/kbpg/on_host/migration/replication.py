@@ -14,13 +14,13 @@ from typing import Any
 import psycopg
 from psycopg.sql import SQL, Identifier
 
-from kbpg.meter import Meter, StallTimer, format_estimate
+from kbpg.common.meter import Meter, StallTimer, format_estimate
+from kbpg.common.wait import Poll
 from kbpg.on_host.migration import IMPORT, UPGRADE
 from kbpg.on_host.migration.catalog import Table
 from kbpg.on_host.migration.server import POLL_INTERVAL, Server, SqlConnection
 from kbpg.on_host.migration.table_locks import run_with_lock
 from kbpg.on_host.protocol import AgentError, report_progress
-from kbpg.wait import Poll
 
 STALL_TIMEOUT = 3600.0
 """Seconds for which the target may receive nothing, or one transaction may delay a snapshot."""

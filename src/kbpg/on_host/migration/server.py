@@ -14,7 +14,7 @@ import psycopg
 from psycopg.conninfo import make_conninfo
 from psycopg.sql import SQL, Composable
 
-from kbpg.wait import Poll
+from kbpg.common.wait import Poll
 
 APPLICATION = "kbpg migration"
 ALLOW_DDL = "kbpg.allow_ddl"

@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager
 
 import psycopg
 
-from kbpg.meter import REPORT_INTERVAL, format_estimate
+from kbpg.common.meter import REPORT_INTERVAL, format_estimate
 from kbpg.on_host.migration.apply_pause import ApplyPause
 from kbpg.on_host.migration.catalog import Table
 from kbpg.on_host.migration.replication import STALL_TIMEOUT, Link, create_slot, subscription_id

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import psycopg
 
+from kbpg.common.wait import Poll
 from kbpg.on_host.migration.server import SqlConnection
 from kbpg.on_host.protocol import AgentError
-from kbpg.wait import Poll
 
 SHORT_WAIT = 0.2
 LONG_WAIT = 7.0

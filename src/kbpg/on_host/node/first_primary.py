@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 
-from kbpg.durable import fsync
+from kbpg.common.durable import fsync
 from kbpg.on_host.node import decisions, startup
 from kbpg.on_host.node.adapter.node import Node
 from kbpg.on_host.node.decisions import EmptyStoreRule

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from kbpg.durable import fsync, replace_durably
+from kbpg.common.durable import fsync, replace_durably
 
 Entry = tuple[bytes, int, int]
 """A command, its index and its term."""

@@ -14,7 +14,7 @@ from typing import Any
 
 import psycopg
 
-from kbpg.durable import fsync
+from kbpg.common.durable import fsync
 from kbpg.on_host.node.rewind_files import FileSizes, SavedWal
 from kbpg.on_host.node.rewind_filter import find_skipped_wal
 from kbpg.on_host.node.rewind_relay import relay_to

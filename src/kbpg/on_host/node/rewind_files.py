@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 
-from kbpg import wal
-from kbpg.durable import fsync
+from kbpg.common import wal
+from kbpg.common.durable import fsync
 
 SPARE_BYTES = 32 << 20
 """For what the source writes until pg_rewind lists its files."""

@@ -12,7 +12,7 @@ from typing import Any
 
 from psycopg import Connection
 
-from kbpg import wal
+from kbpg.common import wal
 from kbpg.on_host.node.rewind_files import FileSizes, find_divergence
 
 PAGE_SIZE = 8192

@@ -22,13 +22,13 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from kbpg.common.wal import parse_lsn
 from kbpg.on_host.node import decisions, fencing
 from kbpg.on_host.node.adapter.node import WRITABLE_ROLES, Document, Node
 from kbpg.on_host.node.peer import POSITION_QUERY, Lag, Peer, Position, Report, aged, fetch_report
 from kbpg.on_host.node.probes import Clock
 from kbpg.on_host.node.shutdown import SHUTDOWN_TIMEOUT, ShutdownTimer
 from kbpg.on_host.node.threads import repeat
-from kbpg.wal import parse_lsn
 
 KEY = SLOT = "kbpg_site"
 DEMOTING = Path("/run/postgresql/demoting-site")

@@ -6,7 +6,7 @@ import math
 import threading
 from collections import deque
 
-from kbpg.wal import PARTIAL_RECORD
+from kbpg.common.wal import PARTIAL_RECORD
 
 PAGE = 8192
 MAX_POSITIONS = 10_000

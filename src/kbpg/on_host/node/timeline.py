@@ -13,7 +13,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from kbpg import wal
+from kbpg.common import wal
 from kbpg.on_host.node import decisions
 from kbpg.on_host.node.adapter.node import PRIMARY_ROLES, STANDBY_LEADER, Node
 from kbpg.on_host.node.decisions import TimelineReport

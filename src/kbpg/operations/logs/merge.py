@@ -7,10 +7,10 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 
+from kbpg.common.wait import periodically
 from kbpg.on_host.log_parsing.lines import EPOCH, Timestamp, to_timestamp
 from kbpg.operations.logs.reader import LogReader, SourcedEntry
 from kbpg.operations.logs.transfer import LogRequest
-from kbpg.wait import periodically
 
 TAIL_LINES = 3000
 SEARCH_PERIODS = (timedelta(hours=1), timedelta(days=1))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from kbpg.errors import HostError
+from kbpg.common.errors import HostError
 from kbpg.on_host.log_parsing.entries import Entry, EntryAssembler
 from kbpg.on_host.log_parsing.lines import Timestamp
 from kbpg.operations.logs.filters import EntryFilter

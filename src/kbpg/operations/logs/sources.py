@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from kbpg.common.errors import UsageError
 from kbpg.engine.context import Context
-from kbpg.errors import UsageError
 from kbpg.on_host.log_parsing.entries import POSTGRESQL
 from kbpg.operations.hooks import Component, OperationHooks
 from kbpg.services.consensus import STORES

@@ -9,13 +9,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from kbpg.errors import HostError
-from kbpg.hosts.attached import run_attached
-from kbpg.local import load_host_script
+from kbpg.common.errors import HostError
+from kbpg.common.local import load_host_script
+from kbpg.engine.transport.attached import run_attached
 from kbpg.on_host.log_parsing.lines import EPOCH, LineSplitter, LogLine, Timestamp
 
 if TYPE_CHECKING:
-    from kbpg.hosts.ssh import SshHost
+    from kbpg.engine.transport.ssh import SshHost
 
 _SCRIPT = load_host_script("logs.sh")
 _BUFFERED_CHUNKS = 8

@@ -6,18 +6,18 @@ import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from kbpg.common.local import format_kbpg_command
+from kbpg.common.secret import Secret
 from kbpg.credentials import client_certificates, storage
 from kbpg.credentials.certificate_store import CA_FILE, key_file_name
-from kbpg.hosts.host import Writer
-from kbpg.hosts.trust import certificate_directory
+from kbpg.engine.transport.host import Writer
+from kbpg.engine.transport.trust import certificate_directory
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import CA
-from kbpg.local import format_kbpg_command
 from kbpg.operations.recover import key_files
 from kbpg.operations.recover.directory import NewFiles
 from kbpg.operations.recover.gaps import Gap, shown_path
 from kbpg.operations.recover.passwords import RecoveredPasswords
-from kbpg.secret import Secret
 
 
 def _disputes(files: key_files.RecoveredFiles) -> Iterator[Gap]:

@@ -6,10 +6,10 @@ import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from kbpg.common.errors import KbpgError, describe_os_error
+from kbpg.common.local import create_file, sync_directory
+from kbpg.common.secret import Secret
 from kbpg.credentials import storage
-from kbpg.errors import KbpgError, describe_os_error
-from kbpg.local import create_file, sync_directory
-from kbpg.secret import Secret
 
 
 @dataclass

@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from kbpg.cluster.records.applied import AppliedRecord
+from kbpg.cluster.records.snapshot import snapshot_of_contents
+from kbpg.common.local import format_kbpg_command
+from kbpg.common.text import escape_unprintable
 from kbpg.inventory.load import format_key_path
 from kbpg.inventory.model import Inventory
-from kbpg.local import format_kbpg_command
 from kbpg.operations.recover.inventories import RecoveredInventories
-from kbpg.records.applied import AppliedRecord
-from kbpg.records.snapshot import snapshot_of_contents
-from kbpg.text import escape_unprintable
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.gather import gather
 from kbpg.engine.model import CLUSTER
-from kbpg.hosts.host import Reader
+from kbpg.engine.transport.host import Reader
 from kbpg.services.files import FileFact
 
 

@@ -11,15 +11,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from kbpg.cluster.records.applied import SiteFiles
+from kbpg.cluster.records.snapshot import COMMAND_KEYS, PERSONAL_KEYS, without_commands
+from kbpg.common.errors import KbpgError
+from kbpg.common.local import DEFAULT_INVENTORY
 from kbpg.credentials.apt_keys import apt_key_file_name
-from kbpg.errors import KbpgError
 from kbpg.inventory.document import Loc, Node, parse_yaml, validate_host_name
 from kbpg.inventory.edit import replace_scalars, set_value
 from kbpg.inventory.load import local_paths
 from kbpg.inventory.sources import SHARED_KEY
-from kbpg.local import DEFAULT_INVENTORY
-from kbpg.records.applied import SiteFiles
-from kbpg.records.snapshot import COMMAND_KEYS, PERSONAL_KEYS, without_commands
 
 CREDENTIALS_DIRECTORY = "credentials"
 SHARED_FILE = "shared.yaml"

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from kbpg.common.secret import Secret
 from kbpg.credentials.apt_keys import apt_key_file_name
 from kbpg.credentials.certificate_store import (
     CA_FILE,
@@ -15,17 +16,16 @@ from kbpg.credentials.certificate_store import (
     normalize_pem,
 )
 from kbpg.credentials.client_certificates import ClientCertificates, parse_bundle
-from kbpg.hosts.host import Reader
-from kbpg.hosts.trust import CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
+from kbpg.engine.transport.host import Reader
+from kbpg.engine.transport.trust import CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import CLIENT
 from kbpg.operations.recover.host_files import HostFiles
 from kbpg.operations.recover.inventories import repository_file_name
-from kbpg.resources.client_certificates import REVOKED_FILE, TRUSTED_FILE
-from kbpg.secret import Secret
 from kbpg.services import external_etcd
 from kbpg.services.layout import ALERTMANAGER, Layout
 from kbpg.steps.node import LDAP_CA
+from kbpg.steps.resources.client_certificates import REVOKED_FILE, TRUSTED_FILE
 
 FORMER_CA_ON_HOST = "former-ca.crt"
 

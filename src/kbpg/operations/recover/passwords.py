@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from kbpg.cluster.records.applied import AppliedRecord
+from kbpg.common.secret import Secret
 from kbpg.credentials import scram
 from kbpg.credentials.file import is_client_password, quote, value_problems
 from kbpg.credentials.model import NAMES, ExtraSecrets, role_password_name
 from kbpg.engine.capability import Capabilities
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport.host import Writer
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import METRICS_ROLE
 from kbpg.operations.credential_recovery import (
@@ -19,8 +21,6 @@ from kbpg.operations.credential_recovery import (
     service_roles,
 )
 from kbpg.operations.recover.host_files import HostFiles
-from kbpg.records.applied import AppliedRecord
-from kbpg.secret import Secret
 from kbpg.services.layout import POSTGRESQL_METRICS, Layout
 
 _HEADER = """\

@@ -14,15 +14,15 @@ from typing import Any
 
 import yaml
 
+from kbpg.cluster.records.applied import SiteFiles
+from kbpg.cluster.records.snapshot import RECONSTRUCTED_HEADER
 from kbpg.credentials.certificate_store import SubjectAltNames
 from kbpg.credentials.certificates import UnusablePemError, parse_certificates, subject_alt_names
-from kbpg.hosts.host import Reader
-from kbpg.hosts.trust import CERTIFICATE, TLS_DIRECTORY
+from kbpg.engine.transport.host import Reader
+from kbpg.engine.transport.trust import CERTIFICATE, TLS_DIRECTORY
 from kbpg.inventory.document import DocumentError, parse_yaml
 from kbpg.inventory.model import Inventory
 from kbpg.operations.recover.host_files import HostFiles
-from kbpg.records.applied import SiteFiles
-from kbpg.records.snapshot import RECONSTRUCTED_HEADER
 from kbpg.services.layout import Layout
 
 FALLBACK_NAME = "peer"

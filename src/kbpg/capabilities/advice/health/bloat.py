@@ -9,8 +9,8 @@ import psycopg
 
 from kbpg.capabilities.advice.health.model import Database, Item, Note
 from kbpg.capabilities.advice.services.pages import SAMPLED_PAGES, sample_free_share
-from kbpg.hosts.sql import short_error_message
-from kbpg.meter import format_bytes
+from kbpg.common.meter import format_bytes
+from kbpg.engine.transport.sql import short_error_message
 
 MIN_SIZE = 8 * 1024**2
 MIN_WASTED_SHARE = 0.5

@@ -16,7 +16,7 @@ from kbpg.capabilities.advice.services.hypothetical import load_hypopg
 from kbpg.capabilities.advice.services.plans import PlannedStatement, table_scans
 from kbpg.capabilities.advice.services.tables import Tables
 from kbpg.capabilities.advice.services.workload import Statement
-from kbpg.meter import format_bytes
+from kbpg.common.meter import format_bytes
 
 MIN_CALLS = 3
 """Fewer calls suggest a migration, or a query that someone typed."""

@@ -9,7 +9,7 @@ from kbpg.capabilities.advice.health.model import Database, Item, Note
 from kbpg.capabilities.advice.health.observers import Observers
 from kbpg.capabilities.advice.health.unused_indexes import ClusterUsage, format_period
 from kbpg.capabilities.advice.services.indexes import Index, read_indexes
-from kbpg.meter import format_bytes
+from kbpg.common.meter import format_bytes
 
 MAX_SIZE_RATIO = 5
 """A wider index does not replace one that is smaller by more than this factor: scans would become much slower."""

@@ -12,9 +12,9 @@ import psycopg
 from kbpg.capabilities.advice.health.model import Connection
 from kbpg.capabilities.advice.health.survey import Cluster
 from kbpg.cluster.replicas import find_primary
+from kbpg.common.errors import Unreachable
 from kbpg.engine.model import Runtime
-from kbpg.errors import Unreachable
-from kbpg.hosts import sql
+from kbpg.engine.transport import sql
 
 SECONDS_PER_DATABASE = 600
 """After this time the connections to a database are closed, unless a single query may take longer."""

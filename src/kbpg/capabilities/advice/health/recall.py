@@ -14,7 +14,7 @@ from kbpg.capabilities.advice.services import vectors
 from kbpg.capabilities.advice.services.indexes import Index
 from kbpg.capabilities.advice.services.recall import IndexSearcher, Measurement, Query, SolvedQuery
 from kbpg.capabilities.advice.services.search_effort import read_search_effort
-from kbpg.errors import KbpgError, UsageError
+from kbpg.common.errors import KbpgError, UsageError
 from kbpg.services.templates import sql_identifier
 
 SAMPLES = 400

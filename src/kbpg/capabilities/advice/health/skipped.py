@@ -10,7 +10,7 @@ from psycopg import errors
 
 from kbpg.capabilities.advice.health.model import Note
 from kbpg.capabilities.advice.services.workload import Statement
-from kbpg.hosts.sql import short_error_message
+from kbpg.engine.transport.sql import short_error_message
 
 _NEEDS_LITERALS = "not valid SQL without the literals"
 _UNKNOWN_TYPE = "the type of a parameter cannot be inferred"

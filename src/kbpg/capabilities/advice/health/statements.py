@@ -11,11 +11,11 @@ from kbpg.capabilities.advice.services.workload import NO_HISTORY, RecordedWorkl
 from kbpg.capabilities.history.own_statements import is_internal
 from kbpg.capabilities.history.reader import HistoryUnavailable, open_history
 from kbpg.capabilities.history.statements import EXTENSION_SCHEMA_SQL
+from kbpg.common.errors import HostError
+from kbpg.common.time_range import RequestedRange
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError
 from kbpg.on_host.history import model
 from kbpg.on_host.history.scrub import MAX_LENGTH
-from kbpg.time_range import RequestedRange
 
 DEFAULT_RANGE = timedelta(days=7)
 

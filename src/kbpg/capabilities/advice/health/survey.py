@@ -17,8 +17,8 @@ from kbpg.capabilities.advice.services.plans import PlannedStatement
 from kbpg.capabilities.advice.services.scratch import ScratchTransaction
 from kbpg.capabilities.advice.services.workload import NO_HISTORY, RecordedWorkload, Statement
 from kbpg.cluster.catalog import DATABASES_QUERY
-from kbpg.errors import HostError, UsageError
-from kbpg.hosts.sql import NO_LOGGING_SETTINGS, is_timeout, short_error_message
+from kbpg.common.errors import HostError, UsageError
+from kbpg.engine.transport.sql import NO_LOGGING_SETTINGS, is_timeout, short_error_message
 
 MAX_STATEMENTS = 500
 """Only this many are planned, in all databases together."""

@@ -13,9 +13,9 @@ from kbpg.capabilities.advice.health.model import Database, Note
 from kbpg.capabilities.advice.health.observers import Observers
 from kbpg.capabilities.advice.services.index_usage import NodeUsage, read_usage
 from kbpg.capabilities.advice.services.indexes import Index
-from kbpg.errors import HostError
-from kbpg.hosts.sql import is_timeout, short_error_message
-from kbpg.meter import format_estimate
+from kbpg.common.errors import HostError
+from kbpg.common.meter import format_estimate
+from kbpg.engine.transport.sql import is_timeout, short_error_message
 
 MIN_SIZE = 100 * 1024
 """Bytes. The planner ignores the indexes of a tiny table, but will need them once it has grown."""

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from kbpg.capabilities.advice.health.model import Database, Item
 from kbpg.capabilities.advice.services import vectors
 from kbpg.capabilities.advice.services.indexes import Index
-from kbpg.meter import format_bytes
+from kbpg.common.meter import format_bytes
 
 _CACHE_SIZE_QUERY = "select pg_size_bytes(current_setting('effective_cache_size'))"
 

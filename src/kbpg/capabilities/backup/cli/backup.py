@@ -20,12 +20,12 @@ from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_count, format_table
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
+from kbpg.common.errors import Exit
+from kbpg.common.meter import format_bytes
 from kbpg.credentials.model import NODE_SECRETS
 from kbpg.engine.model import Runtime
+from kbpg.engine.needs import READ_REACHABLE_HOSTS, Access, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import Exit
-from kbpg.meter import format_bytes
-from kbpg.needs import READ_REACHABLE_HOSTS, Access, Needs, Situation
 from kbpg.on_host.backup.catalog import SeenBackup, format_time
 
 app = command_group("Take, list, check and expire backups.", no_args_is_help=False)

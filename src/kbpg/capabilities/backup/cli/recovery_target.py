@@ -9,10 +9,10 @@ from typing import Annotated
 
 import typer
 
-from kbpg.errors import UsageError
+from kbpg.common.errors import UsageError
+from kbpg.common.time_range import parse_time_option, parse_time_or_age
 from kbpg.on_host.backup.catalog import EPOCH, format_time
 from kbpg.on_host.backup.planner import Target
-from kbpg.time_range import parse_time_option, parse_time_or_age
 
 _EXAMPLES = (
     "'2026-12-24 08:30:00', 10m, latest, a backup's name, lsn:0/5A000060, xid:7421 or name:RESTORE_POINT"

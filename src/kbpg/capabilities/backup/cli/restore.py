@@ -26,19 +26,19 @@ from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
 from kbpg.cli.output import format_count
+from kbpg.cli.session import read_context
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
+from kbpg.common.errors import ConnectionLost, KbpgError, Refused, UsageError
+from kbpg.common.text import escape_unprintable
 from kbpg.credentials.model import all_secrets
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
+from kbpg.engine.needs import Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import ConnectionLost, KbpgError, Refused, UsageError
 from kbpg.inventory.load import load
-from kbpg.needs import Access, Effect, Needs, Situation
 from kbpg.on_host.backup.planner import Target
-from kbpg.resources.ownership import repair_service_file_owners
 from kbpg.services.layout import repository_path
-from kbpg.session import read_context
-from kbpg.text import escape_unprintable
+from kbpg.steps.resources.ownership import repair_service_file_owners
 
 app = command_with_subcommands()
 OUTDATED_AGENT = (

@@ -15,19 +15,19 @@ from kbpg.capabilities.backup.services.backup_state import BackupStateFact
 from kbpg.capabilities.backup.services.restore_state import Cutover, pending_restore
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.switchover import switchover
+from kbpg.common.errors import HostError, KbpgError, Refused
+from kbpg.common.phases import Progress
+from kbpg.common.wait import Poll
 from kbpg.drills import database, host_faults
 from kbpg.drills.observer import DrillCluster, RunningDrill
 from kbpg.drills.undo import DrillPhase
 from kbpg.drills.workload import TABLE, AccessPath, Attempt, AttemptOutcome
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, KbpgError, Refused
+from kbpg.engine.transport import sql
 from kbpg.health.diagnose import diagnose_cluster
-from kbpg.hosts import sql
 from kbpg.inventory.model import Inventory
 from kbpg.on_host.backup.planner import Target
-from kbpg.phases import Progress
 from kbpg.services.layout import PGBACKREST
-from kbpg.wait import Poll
 
 # --- Repository outage ---
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from random import Random
 
 from kbpg.capabilities.backup.drills.backups import repository_ports
+from kbpg.common.local import detached_script
 from kbpg.drills import host_faults
 from kbpg.drills.soak import checks, cluster
 from kbpg.drills.soak.ledger import Cutover, format_timestamp
 from kbpg.drills.soak.state import Event, Soak
 from kbpg.drills.undo import BOOT_TIMEOUT, UndoStep
-from kbpg.hosts.host import BackgroundProcess, Writer
+from kbpg.engine.transport.host import BackgroundProcess, Writer
 from kbpg.inventory.model import Inventory
-from kbpg.local import detached_script
 from kbpg.services.layout import repository_path, repository_server_name
 
 REACH_REPOSITORY, START_REPOSITORY = "reach-repository", "start-repository"

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 from kbpg.capabilities.backup.services.backup_state import BackupStateFact
 from kbpg.capabilities.backup.services.repository_space import RepositorySpaceFact
+from kbpg.common.meter import format_bytes
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost
-from kbpg.meter import format_bytes
 from kbpg.on_host.backup.space import DATA_DISK, WEEK_DAYS, SpaceRecord, backup_cycle_days, daily_growth
 from kbpg.services.layout import repository_path
 

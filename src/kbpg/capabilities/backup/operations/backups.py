@@ -18,9 +18,9 @@ from kbpg.capabilities.backup.services.pgbackrest import (
 )
 from kbpg.capabilities.backup.services.wal_stream import SafeFact
 from kbpg.cluster.replicas import find_primary
+from kbpg.common.errors import HostError, Refused
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, Refused
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport.host import Writer
 from kbpg.on_host.backup.catalog import SeenBackup
 from kbpg.on_host.backup.messages import (
     NO_BACKUP_YET,

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import shlex
 
+from kbpg.common.errors import HostError, Refused, UsageError
+from kbpg.common.local import run_in_background
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, Refused, UsageError
 from kbpg.inventory.model import Inventory
-from kbpg.local import run_in_background
 from kbpg.operations.attach import superuser_psql_command
 from kbpg.services.checkpointer import NO_DEADLINE, CheckpointerWatch
 from kbpg.services.layout import PATRONI

@@ -6,9 +6,9 @@ from kbpg.capabilities.backup.operations.backups import require_backups
 from kbpg.capabilities.backup.services.agent import call_agent
 from kbpg.cluster.clone_size import require_disk_space
 from kbpg.cluster.replicas import ReplicaInspector
+from kbpg.common.errors import NotConverged
+from kbpg.common.meter import Meter
 from kbpg.engine.model import Runtime
-from kbpg.errors import NotConverged
-from kbpg.meter import Meter
 from kbpg.on_host.backup.messages import (
     DONE,
     REQUESTED,

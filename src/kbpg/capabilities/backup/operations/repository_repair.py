@@ -13,12 +13,11 @@ from kbpg.capabilities.backup.services.agent import call_agent
 from kbpg.capabilities.backup.services.pgbackrest import CONTAINER_REPOSITORY_DIR
 from kbpg.capabilities.backup.services.restore_state import connected_db_hosts
 from kbpg.cluster.replicas import find_primary
+from kbpg.common.errors import HostError, Refused
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, Refused
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport.host import Writer
 from kbpg.inventory.backup import Repository
 from kbpg.on_host.backup.messages import FindLostInfoFiles, LostInfoFile
-from kbpg.resources.files import CHOWN_TIMEOUT
 from kbpg.services.layout import (
     CONTAINER_UID,
     OWNER,
@@ -27,6 +26,7 @@ from kbpg.services.layout import (
     repository_path,
     repository_server_name,
 )
+from kbpg.steps.resources.files import CHOWN_TIMEOUT
 
 START_OVER = (
     "set another `path` for it in backup.repositories and run kbpg apply-all, which takes a new backup there"

@@ -53,10 +53,10 @@ from kbpg.cluster.switchover import (
     resume_when_writable,
     wake_patroni_while_paused,
 )
+from kbpg.common.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime, Status, Step
 from kbpg.engine.run import Run
-from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.on_host.backup.messages import PrepareCutover, SwapInCopy
 from kbpg.operations import patroni_pause
 from kbpg.services.layout import PATRONI_STOP_TIMEOUT, host_paths

@@ -35,10 +35,11 @@ from kbpg.capabilities.backup.services.restore_state import (
     restore_progress,
 )
 from kbpg.cluster.replicas import disk_space_for_clone, find_primary
+from kbpg.common.errors import HostError, NotConverged, Refused
+from kbpg.common.meter import Meter, StallTimer
+from kbpg.common.wal import is_segment, parse_lsn, segment_number, timeline_of
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.meter import Meter, StallTimer
 from kbpg.on_host.backup.messages import (
     DONE,
     LONG_TIMEOUT,
@@ -67,7 +68,6 @@ from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PGBACKREST
 from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RowsFact
-from kbpg.wal import is_segment, parse_lsn, segment_number, timeline_of
 
 ELECTION_TIMEOUT = 60.0
 """Seconds for another node to be promoted after the primary's host was lost."""

@@ -27,9 +27,9 @@ from kbpg.capabilities.backup.services.restore_state import (
     remove_state_files,
     restore_progress,
 )
+from kbpg.common.errors import HostError, KbpgError
+from kbpg.common.local import parallel_map
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, KbpgError
-from kbpg.local import parallel_map
 from kbpg.on_host.backup.messages import DiscardData, KeepForUndo, RecordCutover, ResumeArchiving
 from kbpg.operations import patroni_pause
 from kbpg.services.layout import PATRONI, host_paths

@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from kbpg.capabilities.backup.services.agent import BackupAgentClient, call_agent
 from kbpg.capabilities.backup.services.restore_state import connected_db_hosts
 from kbpg.cluster.replicas import ReplicaInspector, RoomFact, disk_space_for_clone, list_switchover_candidates
+from kbpg.common.errors import HostError, Refused
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, Refused
 from kbpg.on_host.backup.messages import (
     AddPlaceholder,
     BackupRequest,

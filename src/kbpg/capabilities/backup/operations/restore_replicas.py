@@ -8,14 +8,14 @@ from contextlib import suppress
 
 from kbpg.capabilities.backup.operations.restore_placement import hosts_with_placeholder
 from kbpg.cluster.replicas import find_primary
+from kbpg.common.errors import KbpgError, NotConverged, Refused
 from kbpg.engine.model import Runtime
-from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.on_host.log_parsing.formats import lines_without_client_text
 from kbpg.operations.reinit import await_streaming, reinitialize
 from kbpg.operations.restart import restart_nodes
-from kbpg.resources.patroni import PrimarySettings, compare_standby_limits
 from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import NodeFact
+from kbpg.steps.resources.patroni import PrimarySettings, compare_standby_limits
 
 REWIND_TIMEOUT = 60.0
 """Seconds for Patroni to rewind a replica, after which one that does not start is reinitialized."""

@@ -37,16 +37,16 @@ from kbpg.capabilities.backup.services.restore_state import (
 )
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import request_restart
+from kbpg.cluster.workflow import UnfinishedWork
+from kbpg.common.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
-from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.on_host.backup.messages import DiscardData, HoldsLeaderLock, RevertSwap
-from kbpg.resources.ownership import repair_service_file_owners
 from kbpg.services.layout import PATRONI, PGBACKREST
 from kbpg.services.patroni import NodeFact
 from kbpg.services.state_file import RESTORE_STATE
-from kbpg.workflow import UnfinishedWork
+from kbpg.steps.resources.ownership import repair_service_file_owners
 
 ROLLED_BACK = "an interrupted restore was rolled back: the original data is live, and nothing was restored"
 

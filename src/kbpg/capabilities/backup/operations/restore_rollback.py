@@ -25,10 +25,10 @@ from kbpg.capabilities.backup.services.restore_state import (
     RestorePhase,
     restore_progress,
 )
+from kbpg.common.errors import HostError, KbpgError
+from kbpg.common.local import detached_script, load_host_script
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, KbpgError
-from kbpg.hosts.host import BackgroundProcess
-from kbpg.local import detached_script, load_host_script
+from kbpg.engine.transport.host import BackgroundProcess
 from kbpg.on_host.backup.messages import HoldsLeaderLock, ReinstateOldData, RevertSwap
 from kbpg.operations import patroni_pause
 from kbpg.services.layout import host_paths

@@ -7,9 +7,9 @@ from contextlib import suppress
 
 from kbpg.capabilities.backup.services.restore_state import Cutover
 from kbpg.cluster.patroni_change import wake_patroni
+from kbpg.common.errors import HostError
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport.host import Writer
 from kbpg.services.checkpointer import stop_patroni_container
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import NodeFact

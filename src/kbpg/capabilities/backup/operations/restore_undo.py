@@ -21,8 +21,8 @@ from kbpg.capabilities.backup.services.restore_state import (
     connected_db_hosts,
 )
 from kbpg.cluster.replicas import find_primary
+from kbpg.common.errors import Refused
 from kbpg.engine.model import Runtime
-from kbpg.errors import Refused
 from kbpg.on_host.backup.messages import DiscardData
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import host_paths

@@ -11,10 +11,10 @@ from datetime import datetime
 
 from kbpg.capabilities.backup.services import agent
 from kbpg.capabilities.backup.services.job_progress import JobProgress
+from kbpg.common.errors import Refused
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import ABSENT, Change, Requirement, Runtime, Want
-from kbpg.errors import Refused
 from kbpg.on_host.backup.catalog import format_time
 from kbpg.on_host.backup.messages import (
     ExistingCopy,
@@ -27,13 +27,13 @@ from kbpg.on_host.backup.messages import (
     RestoreGoal,
 )
 from kbpg.on_host.backup.planner import Target
-from kbpg.resources.container import ContainerSpec
-from kbpg.resources.identity import ClusterRecord
 from kbpg.services.agent_client import AgentFailed
 from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import BACKUP_CONTAINER
 from kbpg.services.layout import OWNER, PGBACKREST, host_paths
 from kbpg.services.machine import read_system_info
+from kbpg.steps.resources.container import ContainerSpec
+from kbpg.steps.resources.identity import ClusterRecord
 
 
 def source_config_directory(context: Context) -> str:

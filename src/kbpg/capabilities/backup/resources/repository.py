@@ -7,13 +7,13 @@ import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from kbpg.common.secret import Secret
 from kbpg.credentials.model import BACKUP_KEY
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, ShellFact
 from kbpg.engine.model import Requirement
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.on_host.backup.catalog import OTHER_KEY
-from kbpg.secret import Secret
 from kbpg.services.files import NOT_FOUND_STATUS
 
 PLAINTEXT_HEADER = b"[backrest]"

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 
 from kbpg.capabilities.backup.services.archiver import MAX_FAILING
 from kbpg.capabilities.backup.services.pgbackrest import CONFIG_FILE
+from kbpg.common.local import load_host_script
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, ShellFact
 from kbpg.engine.model import Requirement
-from kbpg.hosts.host import Output
-from kbpg.local import load_host_script
+from kbpg.engine.transport.host import Output
 from kbpg.services.layout import Layout
 
 

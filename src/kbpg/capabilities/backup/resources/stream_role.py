@@ -6,8 +6,8 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import ABSENT, Change, Runtime, State, Want
 from kbpg.inventory.types import STREAM_ROLE
-from kbpg.resources.databases import PrimaryResource
 from kbpg.services.sql_facts import RolesFact
+from kbpg.steps.resources.databases import PrimaryResource
 
 _DESIRED_STATE: State = {
     "login": True,

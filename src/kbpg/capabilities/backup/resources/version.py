@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
 from kbpg.engine.model import Requirement
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.backup import TESTED_PGBACKREST
 from kbpg.inventory.model import Inventory
 from kbpg.on_host.backup.host import SMALLEST_RESERVE

@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from kbpg.capabilities.backup.services.pgbackrest import AGENT_LAUNCHER, CONTAINER_CONFIG_DIR
+from kbpg.common.errors import HostError
 from kbpg.credentials import scram
-from kbpg.errors import HostError
 from kbpg.on_host.backup.catalog import format_time
 from kbpg.on_host.backup.messages import (
     DONE,
@@ -31,7 +31,7 @@ from kbpg.services.layout import PGBACKREST, POOLER_USER, REPLICATION_USER, REWI
 
 if TYPE_CHECKING:
     from kbpg.credentials.model import Credentials
-    from kbpg.hosts.host import Output, Writer
+    from kbpg.engine.transport.host import Output, Writer
 
 RELATIVE_REUSE = 3600.0
 """Seconds for which repeating a relative target such as `10m` still means the same point in time."""

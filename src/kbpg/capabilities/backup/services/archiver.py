@@ -9,7 +9,7 @@ from typing import Any
 
 from kbpg.capabilities.backup.services.backup_state import BackupState
 from kbpg.engine.facts import SqlFact
-from kbpg.hosts.sql import Login
+from kbpg.engine.transport.sql import Login
 
 MAX_FAILING = 15
 """Seconds for which archive_command may fail."""

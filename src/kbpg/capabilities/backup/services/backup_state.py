@@ -13,7 +13,7 @@ from typing import Any
 
 from kbpg.capabilities.backup.services.pgbackrest import AGENT_SETTINGS_FILE, Stanza, parse_stanzas
 from kbpg.engine.facts import NotKnown, ShellFact
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.on_host.backup.catalog import SeenBackup
 from kbpg.on_host.backup.space import DAY, SpaceRecord
 from kbpg.on_host.backup.verdict import Verdict

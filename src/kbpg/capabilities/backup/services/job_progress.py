@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from kbpg.meter import format_estimate
+from kbpg.common.meter import format_estimate
 
 LOG_INTERVAL = 30.0
 

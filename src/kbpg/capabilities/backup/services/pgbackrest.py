@@ -11,17 +11,17 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
+from kbpg.common.errors import CredentialsError
+from kbpg.common.secret import Secret
 from kbpg.credentials import storage
 from kbpg.credentials.model import BACKUP_KEY
 from kbpg.engine.facts import NotKnown, ShellFact
-from kbpg.errors import CredentialsError
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.inventory.backup import DAY
 from kbpg.on_host import backup as agent
 from kbpg.on_host.backup.catalog import SeenBackup
 from kbpg.on_host.backup.host import MAX_REPOSITORIES, SMALLEST_RESERVE, AgentSettings, ReplicaBackups
 from kbpg.on_host.backup.verdict import Verdict
-from kbpg.secret import Secret
 from kbpg.services.agent_zip import build_agent_zip
 from kbpg.services.files import NOT_FOUND_STATUS, combined_digest
 from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, Layout, host_paths

@@ -6,7 +6,7 @@ import shlex
 from dataclasses import dataclass
 
 from kbpg.engine.facts import NotKnown, ShellFact
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 
 
 @dataclass(frozen=True)

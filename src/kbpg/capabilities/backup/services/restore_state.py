@@ -9,10 +9,10 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
+from kbpg.common.errors import Refused
+from kbpg.common.phases import Begins, Phase, RecordedProgress
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.errors import Refused
 from kbpg.on_host.codec import from_json
-from kbpg.phases import Begins, Phase, RecordedProgress
 from kbpg.services.state_file import RESTORE_STATE, is_plain_name
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from kbpg.capabilities.backup.services.archiver import PRIMARY_SINCE
 from kbpg.engine.facts import SqlFact
-from kbpg.hosts.sql import Login
+from kbpg.engine.transport.sql import Login
 from kbpg.inventory.types import STREAM_ROLE
 from kbpg.services.layout import repository_path
 

@@ -22,20 +22,9 @@ from kbpg.engine.model import (
     State,
     Want,
 )
-from kbpg.hosts.trust import TLS_DIRECTORY
+from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.inventory.hosts import Host
 from kbpg.on_host.backup.host import LIVE_MOUNTS, MAX_REPOSITORIES, STATE
-from kbpg.resources.container import (
-    BackgroundContainer,
-    ContainerConfiguration,
-    ContainerSpec,
-    LoadedConfiguration,
-    RemovedContainers,
-    read_log_tail,
-    tmpfs_mount,
-)
-from kbpg.resources.files import Directory, File
-from kbpg.resources.probe import Probe
 from kbpg.services.docker import BACKUP_CONTAINER, ContainersFact, signal_container_command
 from kbpg.services.files import FileFact, combined_digest
 from kbpg.services.layout import (
@@ -52,6 +41,17 @@ from kbpg.services.patroni import NodeFact, primary_from_facts
 from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.steps.images import patroni_image
 from kbpg.steps.node import ConfigDirectory, tls_file_contents
+from kbpg.steps.resources.container import (
+    BackgroundContainer,
+    ContainerConfiguration,
+    ContainerSpec,
+    LoadedConfiguration,
+    RemovedContainers,
+    read_log_tail,
+    tmpfs_mount,
+)
+from kbpg.steps.resources.files import Directory, File
+from kbpg.steps.resources.probe import Probe
 
 STOP_TIMEOUT = 10
 """Seconds for a running backup to stop. The next host that is due takes it again."""

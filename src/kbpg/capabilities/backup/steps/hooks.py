@@ -11,9 +11,9 @@ from kbpg.capabilities.backup.steps.backup_key import backup_key_requirement
 from kbpg.engine.context import Context
 from kbpg.engine.model import CLUSTER, Placed, Stage
 from kbpg.inventory.hosts import Host
-from kbpg.resources.preflight import RequiredPort
 from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, PGBACKREST_SERVER
 from kbpg.steps.hooks import InstallHooks
+from kbpg.steps.resources.preflight import RequiredPort
 
 NO_INTERRUPTED_RESTORE = "no interrupted restore"
 

@@ -8,9 +8,9 @@ from dataclasses import replace
 from kbpg.capabilities.backup.steps import wal_stream
 from kbpg.engine.context import Context
 from kbpg.engine.model import CLUSTER, Placed, Stage, Step
-from kbpg.resources.databases import PrimaryResource
 from kbpg.steps import access, s04_pgbouncer, s05_pgvector
 from kbpg.steps.hooks import InstallHooks
+from kbpg.steps.resources.databases import PrimaryResource
 
 
 def _sql_stages(context: Context, copy_host: str) -> Iterator[Stage]:

@@ -36,12 +36,12 @@ from kbpg.engine.model import (
     Step,
     on_each,
 )
-from kbpg.hosts.trust import TLS_DIRECTORY
-from kbpg.resources.identity import NoExistingCluster
-from kbpg.resources.image import Images
+from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.services.layout import PGBACKREST
 from kbpg.steps import PATRONI, all_steps, s02_patroni
 from kbpg.steps.images import patroni_image
+from kbpg.steps.resources.identity import NoExistingCluster
+from kbpg.steps.resources.image import Images
 
 
 def stages(context: Context) -> Sequence[Stage]:

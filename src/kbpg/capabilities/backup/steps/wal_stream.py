@@ -11,10 +11,16 @@ from kbpg.capabilities.backup.services.wal_stream import SafeFact
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, Placed, Resource, Stage, State
-from kbpg.hosts.trust import TLS_DIRECTORY
+from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import STREAM_ROLE
-from kbpg.resources.container import (
+from kbpg.services.docker import STREAM_CONTAINER
+from kbpg.services.layout import OWNER, WAL_STREAM, host_paths, repository_path
+from kbpg.services.patroni import NodeFact, primary_from_facts
+from kbpg.services.scripts import WAL_RECEIVER
+from kbpg.steps.images import patroni_image
+from kbpg.steps.node import ConfigDirectory
+from kbpg.steps.resources.container import (
     BackgroundContainer,
     ContainerSpec,
     LoadedConfiguration,
@@ -23,14 +29,8 @@ from kbpg.resources.container import (
     restart_container,
     tmpfs_mount,
 )
-from kbpg.resources.files import Directory, File
-from kbpg.resources.probe import Probe
-from kbpg.services.docker import STREAM_CONTAINER
-from kbpg.services.layout import OWNER, WAL_STREAM, host_paths, repository_path
-from kbpg.services.patroni import NodeFact, primary_from_facts
-from kbpg.services.scripts import WAL_RECEIVER
-from kbpg.steps.images import patroni_image
-from kbpg.steps.node import ConfigDirectory
+from kbpg.steps.resources.files import Directory, File
+from kbpg.steps.resources.probe import Probe
 
 CONTAINER_CONFIG_DIR = "/etc/wal-stream"
 STOP_TIMEOUT = 10

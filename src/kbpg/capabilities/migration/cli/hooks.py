@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from kbpg.needs import Needs
+from kbpg.cluster.workflow import OpeningSession, SessionHooks, Workflow
+from kbpg.engine.needs import Needs
 from kbpg.services.state_file import UPGRADE_STATE
-from kbpg.workflow import OpeningSession, SessionHooks, Workflow
 
 
 def _before_command(opening: OpeningSession, needs: Needs) -> None:

@@ -25,14 +25,14 @@ from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
+from kbpg.common.errors import Refused, UsageError
+from kbpg.common.local import EncodingError, expand_tilde
+from kbpg.common.secret import Secret
 from kbpg.credentials.certificate_store import normalize_pem
 from kbpg.credentials.model import SERVICE_SECRETS
 from kbpg.engine.model import Runtime
+from kbpg.engine.needs import Access, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import Refused, UsageError
-from kbpg.local import EncodingError, expand_tilde
-from kbpg.needs import Access, Needs, Situation
-from kbpg.secret import Secret
 
 app = command_group("Import a database from another server with PostgreSQL 13 or newer.")
 

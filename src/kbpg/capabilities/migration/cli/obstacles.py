@@ -7,8 +7,8 @@ from dataclasses import asdict
 
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.output import format_count
+from kbpg.common.errors import Exit, Refused
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, Refused
 from kbpg.on_host.migration.messages import Obstacle
 
 MAX_LISTED = 12

@@ -13,11 +13,11 @@ from kbpg.capabilities.migration.services.state import (
     read_state_files,
 )
 from kbpg.capabilities.sites.state import site_name
-from kbpg.errors import Refused
-from kbpg.needs import Effect, Needs, Situation
-from kbpg.session.checks import upgrade_refusal
-from kbpg.session.unfinished import require_consent_to_ignore
-from kbpg.workflow import OpeningSession
+from kbpg.cli.session.checks import upgrade_refusal
+from kbpg.cli.session.unfinished import require_consent_to_ignore
+from kbpg.cluster.workflow import OpeningSession
+from kbpg.common.errors import Refused
+from kbpg.engine.needs import Effect, Needs, Situation
 
 SOURCE_LOST = "if the source is lost, see docs/major-upgrade.md#if-a-site-is-lost"
 

@@ -13,10 +13,10 @@ from kbpg.capabilities.migration.services.state import STANDBY, Upgrade, find_up
 from kbpg.capabilities.sites.cluster import SiteCluster
 from kbpg.cli.console import Console
 from kbpg.cli.session_setup import open_session_with_spinner, peer_options, runtime_for_session
+from kbpg.common.errors import Refused
 from kbpg.engine.model import Runtime
+from kbpg.engine.needs import Needs
 from kbpg.engine.options import Options
-from kbpg.errors import Refused
-from kbpg.needs import Needs
 
 
 @dataclass(frozen=True)

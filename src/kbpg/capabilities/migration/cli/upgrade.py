@@ -23,12 +23,12 @@ from kbpg.capabilities.sites.cluster import SiteCluster
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
+from kbpg.common.errors import Refused, UsageError
 from kbpg.engine.model import Runtime
+from kbpg.engine.needs import ANY_SITE, READ_REACHABLE_HOSTS, Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.errors import Refused, UsageError
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
-from kbpg.needs import ANY_SITE, READ_REACHABLE_HOSTS, Access, Effect, Needs, Situation
 from kbpg.on_host.migration.messages import Obstacle
 
 app = command_with_subcommands()

@@ -10,24 +10,24 @@ from kbpg.capabilities.migration.services.agent import call_agent, local_server
 from kbpg.capabilities.migration.services.protection import describe_assumption, describe_gaps
 from kbpg.capabilities.migration.services.state import Upgrade, find_import, read_state_files
 from kbpg.cluster.replicas import RoomFact, disk_space_for_clone, find_primary, list_switchover_candidates
+from kbpg.common.errors import HostError, Refused
+from kbpg.common.local import format_kbpg_command
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime, Status
 from kbpg.engine.run import Run
-from kbpg.errors import HostError, Refused
-from kbpg.hosts.host import Writer
+from kbpg.engine.transport.host import Writer
 from kbpg.inventory.model import Inventory
-from kbpg.local import format_kbpg_command
 from kbpg.on_host.migration import messages
 from kbpg.on_host.migration.messages import Obstacle
 from kbpg.on_host.migration.rules import IN_PLACE, LIVE
-from kbpg.resources.collations import require_same_collations
-from kbpg.resources.container import ONE_OFF_OPTIONS
-from kbpg.resources.extensions import list_extension_files, preloaded_libraries
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import ConfigFact
 from kbpg.services.sql_facts import RowsFact
 from kbpg.steps import all_steps
 from kbpg.steps.images import patroni_image
+from kbpg.steps.resources.collations import require_same_collations
+from kbpg.steps.resources.container import ONE_OFF_OPTIONS
+from kbpg.steps.resources.extensions import list_extension_files, preloaded_libraries
 
 PROBE_TIMEOUT = 30.0
 CONVERSION_SPACE = 512 << 20

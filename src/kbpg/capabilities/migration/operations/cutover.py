@@ -32,18 +32,18 @@ from kbpg.cluster.switchover import (
     resume_when_writable,
     wake_patroni_while_paused,
 )
+from kbpg.cluster.workflow import OpeningSession, UnfinishedWork
+from kbpg.common.errors import HostError, KbpgError, Refused
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
-from kbpg.errors import HostError, KbpgError, Refused
-from kbpg.hosts.host import Output
+from kbpg.engine.transport.host import Output
 from kbpg.on_host.migration.messages import CutOver, IsOpen, OpenCluster, VerifyUpgrade
 from kbpg.operations import patroni_pause
-from kbpg.resources.wal_position import most_advanced_host, read_wal_positions
 from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import ConfigFact, NodeFact, member_name
 from kbpg.services.saved_logs import remove_container_keeping_log
-from kbpg.workflow import OpeningSession, UnfinishedWork
+from kbpg.steps.resources.wal_position import most_advanced_host, read_wal_positions
 
 AGENT_TIMEOUT = 10.0
 """Seconds for the agent to end a cutover, which it gives up after `DRAIN_TIMEOUT`."""

@@ -21,18 +21,18 @@ from kbpg.capabilities.migration.services.state import (
     MigrationProgress,
 )
 from kbpg.cluster.replicas import disk_space_for_clone, find_primary
+from kbpg.common.errors import KbpgError, Refused
+from kbpg.common.meter import Meter, format_estimate
 from kbpg.engine.model import Runtime
-from kbpg.errors import KbpgError, Refused
-from kbpg.meter import Meter, format_estimate
 from kbpg.on_host.migration import IMPORT, messages
 from kbpg.on_host.migration.messages import Obstacle
 from kbpg.on_host.migration.rules import IMPORT as FOLLOWING_MODE
 from kbpg.on_host.migration.rules import OFFLINE
 from kbpg.on_host.protocol import Reply
-from kbpg.resources.extensions import list_extension_files
 from kbpg.services.agent_client import AgentFailed
 from kbpg.services.state_file import IMPORT_STATE
 from kbpg.steps.images import patroni_image
+from kbpg.steps.resources.extensions import list_extension_files
 
 FILES = {"passfile": "import.pgpass", "sslrootcert": "import-ca.crt"}
 """The libpq parameters that name a file, and that file on the db hosts."""

@@ -11,17 +11,12 @@ from kbpg.capabilities.migration.services import agent
 from kbpg.capabilities.migration.services.state import UpgradePhase
 from kbpg.cluster.consensus_members import read_consensus_and_disks
 from kbpg.cluster.patroni_change import patch_dynamic_config, require_quorum
+from kbpg.common.errors import HostError, Refused
+from kbpg.common.local import load_host_script
 from kbpg.engine.context import Context
 from kbpg.engine.model import CONTROLLER, Placed, Runtime, Stage, Step
-from kbpg.errors import HostError, Refused
-from kbpg.hosts.host import Writer
-from kbpg.local import load_host_script
+from kbpg.engine.transport.host import Writer
 from kbpg.on_host.migration.messages import ConversionSettings, Convert, Initialize
-from kbpg.resources.container import ONE_OFF_OPTIONS, tmpfs_mount
-from kbpg.resources.first_primary import allow_first_primary
-from kbpg.resources.identity import claim_record
-from kbpg.resources.image import Images
-from kbpg.resources.patroni import UNMANAGED_KEYS
 from kbpg.services.consensus import member_addresses
 from kbpg.services.data_directory import DataFact, ownership_record_path
 from kbpg.services.layout import (
@@ -40,6 +35,11 @@ from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.steps import s02_patroni
 from kbpg.steps.images import patroni_image
 from kbpg.steps.node import patroni_container_spec, render_patroni_config
+from kbpg.steps.resources.container import ONE_OFF_OPTIONS, tmpfs_mount
+from kbpg.steps.resources.first_primary import allow_first_primary
+from kbpg.steps.resources.identity import claim_record
+from kbpg.steps.resources.image import Images
+from kbpg.steps.resources.patroni import UNMANAGED_KEYS
 
 CONVERTER = "kbpg-upgrade"
 """A container with the programs of both versions."""

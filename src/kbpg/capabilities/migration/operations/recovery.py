@@ -25,13 +25,13 @@ from kbpg.capabilities.migration.services.state import (
     read_state_files,
 )
 from kbpg.cluster.replicas import find_primary
+from kbpg.common.errors import KbpgError, Refused
+from kbpg.common.local import format_kbpg_command
 from kbpg.engine.model import Runtime
-from kbpg.errors import KbpgError, Refused
-from kbpg.local import format_kbpg_command
 from kbpg.on_host.migration.messages import IsOpen, OpenCluster
 from kbpg.operations.hooks import Recovery
-from kbpg.resources.first_primary import allow_first_primary, choose_first_primary
 from kbpg.services.state_file import UPGRADE_STATE
+from kbpg.steps.resources.first_primary import allow_first_primary, choose_first_primary
 
 
 def for_site_promotion(runtime: Runtime) -> Recovery | None:

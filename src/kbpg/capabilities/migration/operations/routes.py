@@ -9,13 +9,13 @@ from functools import partial
 
 from kbpg.capabilities.migration.operations.sides import Sides, await_primary
 from kbpg.cluster.switchover import ProxyWriteProbe
+from kbpg.common.errors import HostError, NotConverged
+from kbpg.common.local import detached_script, load_host_script, parallel_map
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, NotConverged
-from kbpg.hosts.host import BackgroundProcess
-from kbpg.local import detached_script, load_host_script, parallel_map
-from kbpg.resources.certificate_names import HAPROXY_CONFIG_MODE
+from kbpg.engine.transport.host import BackgroundProcess
 from kbpg.services.haproxy import ROUTING_MAP, routing_map_entry
 from kbpg.services.layout import HAPROXY, OWNER, host_paths
+from kbpg.steps.resources.certificate_names import HAPROXY_CONFIG_MODE
 
 WRITE_TIMEOUT = 30.0
 _SWITCH_ROUTES = load_host_script("switch-routes.sh")

@@ -6,8 +6,8 @@ import re
 from functools import partial
 
 from kbpg.capabilities.migration.services.state import Side
+from kbpg.common.errors import Refused
 from kbpg.engine.context import Context
-from kbpg.errors import Refused
 from kbpg.inventory.document import Loc
 from kbpg.inventory.edit import Edit, TextChange, prepare_key_edits, set_string_value, set_value
 

@@ -17,11 +17,11 @@ from kbpg.capabilities.migration.services.state import (
     united_context,
 )
 from kbpg.cluster.replicas import find_primary
+from kbpg.common.errors import KbpgError, NotConverged, Refused
 from kbpg.engine.context import Context
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Runtime, Stage, Status, Step
 from kbpg.engine.run import Run
-from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.inventory.model import Inventory
 from kbpg.on_host.migration.messages import MigrationRequest, Parameters, Subscribe, UpgradeLink
 from kbpg.on_host.protocol import Reply

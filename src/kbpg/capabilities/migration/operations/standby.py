@@ -24,8 +24,8 @@ from kbpg.capabilities.migration.services.state import (
 )
 from kbpg.capabilities.sites.cluster import SiteCluster
 from kbpg.cluster.combined_sites import await_replay
+from kbpg.common.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.inventory.topology import SiteRole
 from kbpg.on_host.migration.messages import CleanUp
 

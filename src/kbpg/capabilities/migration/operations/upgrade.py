@@ -35,9 +35,9 @@ from kbpg.capabilities.migration.services.state import (
 from kbpg.cluster.clone_size import read_data_size
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.switchover import is_standby_leader
+from kbpg.common.errors import HostError, KbpgError, NotConverged, Refused, UsageError
+from kbpg.common.meter import Meter, StallTimer
 from kbpg.engine.model import Runtime
-from kbpg.errors import HostError, KbpgError, NotConverged, Refused, UsageError
-from kbpg.meter import Meter, StallTimer
 from kbpg.on_host.migration import UPGRADE
 from kbpg.on_host.migration.messages import (
     Analyze,

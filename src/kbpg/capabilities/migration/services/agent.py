@@ -16,9 +16,9 @@ from kbpg.services.agent_zip import build_agent_zip
 from kbpg.services.layout import OWNER, PATRONI, host_paths
 
 if TYPE_CHECKING:
+    from kbpg.common.secret import Secret
     from kbpg.engine.context import Context
-    from kbpg.hosts.host import Writer
-    from kbpg.secret import Secret
+    from kbpg.engine.transport.host import Writer
 
 PROGRAM = "/tmp/kbpg-migration.zip"  # noqa: S108 (private to the container)
 CONTAINER_CONFIG_DIR = "/etc/patroni"

@@ -17,7 +17,7 @@ from kbpg.capabilities.migration.services.state import (
     Upgrade,
 )
 from kbpg.engine.facts import SqlFact
-from kbpg.hosts.sql import Login
+from kbpg.engine.transport.sql import Login
 from kbpg.on_host.migration import IMPORT, UPGRADE
 from kbpg.services.sql_facts import RowsFact
 

@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from kbpg.common.errors import Refused
+from kbpg.common.phases import Begins, Phase, RecordedProgress
 from kbpg.engine.context import Context, SiblingCluster
-from kbpg.errors import Refused
 from kbpg.on_host.migration import FENCED, UPGRADE
-from kbpg.phases import Begins, Phase, RecordedProgress
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import IMPORT_STATE, UPGRADE_STATE, StateFile, is_plain_name
 

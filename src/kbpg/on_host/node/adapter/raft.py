@@ -15,7 +15,7 @@ from pysyncobj import SyncObj, journal, serializer
 from pysyncobj.monotonic import monotonic  # another clock than Python's
 from pysyncobj.node import Node
 
-from kbpg.durable import replace_durably
+from kbpg.common.durable import replace_durably
 from kbpg.on_host.node.adapter.patching import HookSet
 from kbpg.on_host.node.raft_log import DurableLog, describe_error
 from kbpg.on_host.node.threads import run_essential

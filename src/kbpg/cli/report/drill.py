@@ -1,0 +1,226 @@
+"""Summarize drill results and render them as Markdown and self-contained HTML."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from statistics import median
+from typing import Any
+
+from kbpg.cli.report.acceptance import Document, cell, jinja_environment
+from kbpg.cli.report.drill_chart import (
+    NO_VALUE,
+    build_charts,
+    describe_run,
+    describe_uncertain_writes,
+    errors,
+    format_wait,
+    label_events,
+    number,
+    timelines,
+    without_none,
+)
+
+WRITE_PATHS = ("pooled", "direct")
+CONNECTION_PATHS = (*WRITE_PATHS, "reads")
+
+
+@dataclass(frozen=True)
+class MedianAndWorst:
+    """The median and the worst value over `of` runs; None if no run has a value."""
+
+    middle: float | None
+    worst: float | None
+    of: int
+
+    @property
+    def formatted(self) -> str:
+        """Return "median / worst", or one value for a single run."""
+        if self.of < 2:
+            return format_wait(self.worst)
+        return f"{format_wait(self.middle)} / {format_wait(self.worst)}"
+
+
+@dataclass(frozen=True)
+class DrillRuns:
+    """A drill and all its runs."""
+
+    name: str
+    title: str
+    summary: str
+    runs: tuple[Document, ...]
+
+    @property
+    def passed_count(self) -> int:
+        return sum(bool(run["passed"]) for run in self.runs)
+
+    @property
+    def longest_waits(self) -> dict[str, MedianAndWorst]:
+        """Return the longest client waits by connection path."""
+        return {
+            path: _median_and_worst(run["figures"][path]["rto"] for run in self.runs)
+            for path in CONNECTION_PATHS
+        }
+
+    @property
+    def time_until_redundant(self) -> MedianAndWorst:
+        return _median_and_worst(run["figures"]["redundant_after"] for run in self.runs)
+
+    @property
+    def error_counts(self) -> dict[str, int | None]:
+        """Return the total number of errors by connection path."""
+        return {
+            path: sum_ignoring_none(run["figures"][path]["errors"] for run in self.runs)
+            for path in CONNECTION_PATHS
+        }
+
+    @property
+    def lost_rows(self) -> int | None:
+        return sum_ignoring_none(run["figures"]["lost"] for run in self.runs)
+
+    @property
+    def duplicated_rows(self) -> int | None:
+        return sum_ignoring_none(run["figures"]["duplicated"] for run in self.runs)
+
+    @property
+    def predicted_downtime(self) -> str:
+        """Return the range of predicted downtime over all runs."""
+        found = [run["predicted"] for run in self.runs if run["predicted"]]
+        lows, highs = (without_none(each[key] for each in found) for key in ("low", "high"))
+        return f"{min(lows):.1f}–{max(highs):.1f} s" if lows and highs else NO_VALUE
+
+    @property
+    def rto_goal_label(self) -> tuple[str, str]:
+        """Return the RTO goal as text, and its CSS class: `good` if every run met it, otherwise `bad`."""
+        goals = [run["goal"] for run in self.runs if run["goal"] and run["goal"]["rto"] is not None]
+        if not goals:
+            return NO_VALUE, ""
+        met, judged = sum(bool(each["met"]) for each in goals), [g for g in goals if g["met"] is not None]
+        text = f"≤ {goals[0]['rto']:g} s"
+        if not judged:
+            return text, ""
+        if met == len(judged):
+            return f"{text} ✓", "good"
+        return f"{text} ✗{f' {met} of {len(judged)}' if len(judged) > 1 else ''}", "bad"
+
+
+def fill_missing_measurements(document: Document) -> Document:
+    """Return the document with every missing measurement set to None."""
+    return {
+        **document,
+        "drills": [
+            {**drill, "figures": _fill_run_measurements(drill["figures"])} for drill in document["drills"]
+        ],
+    }
+
+
+def _fill_run_measurements(found: Document | None) -> Document:
+    counted = ("lost", "duplicated", "unknown_kept", "unknown_gone", "timelines", "redundant_after")
+    of_path = dict.fromkeys(("rto", "errors", "acknowledged", "refused", "unknown"))
+    figures = {**dict.fromkeys((*counted, *CONNECTION_PATHS)), **(found or {})}
+    return {**figures, **{path: {**of_path, **(figures[path] or {})} for path in CONNECTION_PATHS}}
+
+
+def group_runs_by_drill(document: Document) -> tuple[DrillRuns, ...]:
+    """Group the runs by drill, in order of first run."""
+    found: dict[str, list[Document]] = {}
+    for drill in fill_missing_measurements(document)["drills"]:
+        found.setdefault(drill["name"], []).append(drill)
+    return tuple(
+        DrillRuns(name, runs[0]["title"], runs[0]["summary"], tuple(runs)) for name, runs in found.items()
+    )
+
+
+def summarize_drills(document: Document) -> str:
+    drills = fill_missing_measurements(document)["drills"]
+    if not drills:
+        return "no drill was run"
+    failed = sum(not drill["passed"] for drill in drills)
+    runs = f"{len(drills)} drill{'s' if len(drills) > 1 else ''}"
+    parts = [f"{failed} of {runs} failed" if failed else runs]
+    parts += [_describe_row_count(drills, "lost", "no acknowledged row lost", "{} acknowledged {} lost")]
+    if sum_ignoring_none(drill["figures"]["duplicated"] for drill in drills):
+        parts.append(_describe_row_count(drills, "duplicated", "", "{} {} duplicated"))
+    waits = without_none(drill["figures"][path]["rto"] for drill in drills for path in WRITE_PATHS)
+    longest = max(waits, default=None)
+    parts.append("longest wait not measured" if longest is None else f"longest wait {format_wait(longest)}")
+    return ", ".join(parts)
+
+
+def _describe_row_count(drills: Sequence[Document], key: str, none: str, some: str) -> str:
+    """Describe the number of lost or duplicated rows, and in how many drills they were not counted."""
+    values = [drill["figures"][key] for drill in drills]
+    count = sum_ignoring_none(values)
+    if count is None:
+        return f"{key} rows not counted"
+    text = some.format(number(count), "row" if count == 1 else "rows") if count else none
+    away = values.count(None)
+    return f"{text} (not counted in {away})" if away else text
+
+
+def sum_ignoring_none(values: Iterable[int | None]) -> int | None:
+    """Return the sum of the values that are not None, or None if there are none."""
+    found = without_none(values)
+    return sum(found) if found else None
+
+
+def _median_and_worst(values: Iterable[float | None]) -> MedianAndWorst:
+    found = list(values)
+    known = without_none(found)
+    return MedianAndWorst(median(known) if known else None, max(known, default=None), len(found))
+
+
+# --- HTML and Markdown, rendered from the document described in docs/json.md ---
+
+
+DEFAULT_PORTS = {"pooled": 6432, "direct": 5432, "reads": 5433}
+"""Defaults for a document without `ports`."""
+FILTERS = (
+    cell,
+    errors,
+    label_events,
+    number,
+    describe_run,
+    timelines,
+    format_wait,
+    describe_uncertain_writes,
+)
+
+
+def render_html(document: Document) -> str:
+    template = jinja_environment(True, *FILTERS).get_template("drill.html.j2")
+    return template.render(**_template_variables(document), charts=build_charts)
+
+
+def render_markdown(document: Document) -> str:
+    return (
+        jinja_environment(False, *FILTERS).get_template("drill.md.j2").render(**_template_variables(document))
+    )
+
+
+def _template_variables(document: Document) -> dict[str, Any]:
+    document = fill_missing_measurements(document)
+    drills = document["drills"]
+    return {
+        "report": document,
+        "verdict": summarize_drills(document),
+        "good": bool(document["passed"] and drills),
+        "kinds": group_runs_by_drill(document),
+        "failed": sum(not drill["passed"] for drill in drills),
+        "ports": {**DEFAULT_PORTS, **(document.get("ports") or {})},
+        "sessions": describe_clients(document),
+        "written": sum_ignoring_none(
+            drill["figures"][path]["acknowledged"] for drill in drills for path in ("pooled", "direct")
+        ),
+    }
+
+
+def describe_clients(document: Document) -> str:
+    """Describe the drill's clients in one sentence."""
+    load = document["workload"] or {}
+    said = (("pooled", "writing through PgBouncer"), ("direct", "writing directly"), ("reads", "reading"))
+    parts = [f"{load[key]} {what}" for key, what in said if load.get(key)]
+    if not parts:
+        return "Clients: none."
+    pause = load.get("row_pause_ms")
+    return f"Clients: {', '.join(parts)}{f', each pausing {pause:g} ms between rows' if pause else ''}."

@@ -1,0 +1,67 @@
+"""What a command passes to its session, and what it gets."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Protocol
+
+from kbpg.cluster.records.keeper import Records
+from kbpg.common.errors import HostError
+from kbpg.common.local import YesNoPrompt
+from kbpg.credentials.file import ParsedCredentialsFile
+from kbpg.engine.context import Context
+from kbpg.engine.facts import FactStore
+from kbpg.engine.lock import HostLocks
+from kbpg.engine.transport.host import Writer
+from kbpg.engine.transport.settings import Recorder
+
+if TYPE_CHECKING:
+    from kbpg.common.secret import Secret
+
+
+@dataclass
+class Session:
+    """An open session. `hosts` excludes the `unreachable` ones; `found` is the credentials file, if there is one.
+
+    `unknown` are the passwords found neither in the file nor on a host; None if the hosts were not searched. `learn`
+    registers more secrets for masking in the journal, before they are used. `known` holds the facts read while
+    it was opened. `records` is None for commands that do not wait for the hosts' record.
+    """
+
+    context: Context
+    found: ParsedCredentialsFile | None
+    hosts: Mapping[str, Writer]
+    controller: Writer
+    journal: Recorder
+    unreachable: Mapping[str, HostError] = field(default_factory=dict)
+    unknown: tuple[str, ...] | None = None
+    learn: Callable[[Iterable[Secret]], None] = lambda secrets: None
+    known: FactStore = field(default_factory=FactStore)
+    records: Records | None = None
+    locks: HostLocks = field(default_factory=HostLocks)
+
+
+class CommandWatcher(Protocol):
+    """Receives each command that ran on a host, with secrets masked."""
+
+    def report_command(self, host: str, command: str, status: int | str, seconds: float) -> None:
+        """Report a finished command: its exit status, or the reason why it has none, and its duration."""
+        ...
+
+
+@dataclass(frozen=True)
+class UserInteraction:
+    """Callbacks for interacting with the user.
+
+    `ask` confirms an unknown host key; without it, the key is rejected unless the options allow it. An `Asking` also
+    prompts for the sudo password. `tell` receives warnings for the user, and `watcher` every command.
+    """
+
+    ask: YesNoPrompt | None = None
+    tell: Callable[[str], None] = lambda text: None
+    watcher: CommandWatcher | None = None
+
+
+NO_INTERACTION = UserInteraction()
+"""No prompts and no output."""

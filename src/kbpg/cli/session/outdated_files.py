@@ -1,0 +1,108 @@
+"""Compare the controller's files with the hosts' record, and refuse the command or warn if they are outdated."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack
+
+from kbpg.cluster.records import outdated
+from kbpg.cluster.records.keeper import Records, applied_facts
+from kbpg.cluster.workflow import OpeningSession
+from kbpg.common.errors import KbpgError, Refused
+from kbpg.engine.facts import Facts, FactStore
+from kbpg.engine.gather import gather
+from kbpg.engine.model import CONTROLLER
+from kbpg.engine.needs import Access, Needs, Situation
+
+BACKGROUND_READ_TIMEOUT = 2.0
+"""Seconds; no longer than `kbpg status` waits for its own queries."""
+
+
+RecordsReader = Callable[[Facts], Records]
+
+
+def check_local_files(
+    opening: OpeningSession, needs: Needs, read_records: RecordsReader, known: FactStore, stack: ExitStack
+) -> Records | None:
+    """Return the hosts' record, or None for a command that only gets a warning from it."""
+    facts = Facts(known, CONTROLLER)
+    if needs.diagnoses:
+        stack.callback(_warn_in_background(opening, read_records).join)
+        return None
+    if needs.access is Access.READ:
+        _warn_about_local_files(opening, read_records, facts)
+        return None
+    if needs.access is Access.SALVAGE:
+        gather(opening.hosts, known, applied_facts(opening.context))
+    records = read_records(facts)
+    if needs.takes_lock:  # the other commands report outdated files themselves
+        _check_secrets(opening, needs, records, known)
+        _check_inventory(needs, records)
+    return records
+
+
+def _check_secrets(opening: OpeningSession, needs: Needs, records: Records, known: FactStore) -> None:
+    if not records.superseded:
+        return
+    if needs.is_refused_by(Situation.SUPERSEDED_SECRETS) and _uses_superseded_secret(
+        opening, needs, records, known
+    ):
+        records.require_current_secrets()
+    else:
+        records.warn(records.superseded)
+
+
+def _check_inventory(needs: Needs, records: Records) -> None:
+    if needs.is_refused_by(Situation.OUTDATED_INVENTORY):
+        records.require_current_inventory()
+    else:
+        records.warn(records.stale)
+
+
+def _uses_superseded_secret(
+    opening: OpeningSession, needs: Needs, records: Records, known: FactStore
+) -> bool:
+    """A command that installs no certificate can work with an outdated CA as long as that verifies the nodes."""
+    from kbpg.services.installed_certificates import are_nodes_trusted, certificate_facts
+
+    if needs.secrets is None:
+        return True
+    context = opening.context
+    facts = Facts(known, CONTROLLER)
+    superseded = outdated.superseded_secrets(context, records.record, facts).keys()
+    if superseded & needs.secrets:
+        return True
+    if not superseded & {outdated.OWN_CA, outdated.USER_CA}:
+        return False
+    gather(opening.hosts, known, certificate_facts(context))
+    return needs.access is Access.CONFIGURE or not are_nodes_trusted(context, facts)
+
+
+def _warn_about_local_files(
+    opening: OpeningSession, read_records: Callable[[Facts], Records], facts: Facts
+) -> None:
+    try:
+        records = read_records(facts)
+        records.warn(records.superseded, records.stale)
+    except Refused as error:
+        opening.say(f"warning: {error.message}")
+
+
+def _warn_in_background(
+    opening: OpeningSession, read_records: Callable[[Facts], Records]
+) -> threading.Thread:
+    """Read the db hosts' record alongside the command's own queries."""
+    from kbpg.health.batch import query_hosts
+
+    def warn() -> None:
+        context = opening.context
+        wanted = {name: facts for name, facts in applied_facts(context).items() if name in context.db_names}
+        with contextlib.suppress(KbpgError, OSError):  # the command reports these itself
+            facts = query_hosts(opening.hosts, wanted, deadline=BACKGROUND_READ_TIMEOUT)
+            _warn_about_local_files(opening, read_records, facts)
+
+    thread = threading.Thread(target=warn, name="check local files", daemon=True)
+    thread.start()
+    return thread

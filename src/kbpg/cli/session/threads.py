@@ -1,0 +1,58 @@
+"""Load code while the hosts are being connected, and release waiting threads on Ctrl-C."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import signal
+import threading
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from kbpg.engine.context import Context
+from kbpg.engine.preparation import Preparation
+
+if TYPE_CHECKING:
+    from kbpg.engine.transport.ssh import SshHost
+
+
+def start_preload_thread(preparation: Preparation, context: Context) -> threading.Thread:
+    """Start and return a thread that imports psycopg and then preloads what the command needs.
+
+    No other thread may import psycopg until it finishes: Python fails if one thread imports a package while another
+    starts with a module that this package imports. The connecting threads import other packages.
+    """
+    importlib.import_module("kbpg.engine.transport.ssh")  # needed before any connection can start
+
+    def preload() -> None:
+        with contextlib.suppress(Exception):  # raised again where it is needed
+            importlib.import_module("psycopg")
+            preparation.preload(context)
+
+    thread = threading.Thread(target=preload, name="get ready", daemon=True)
+    thread.start()
+    return thread
+
+
+@contextlib.contextmanager
+def close_on_interrupt(hosts: Sequence[SshHost]) -> Iterator[None]:
+    """Close the connections on Ctrl-C, so that threads waiting for a host finish and kbpg can exit."""
+
+    def close_connections() -> None:
+        for host in hosts:
+            host.close()
+
+    def handle_sigint(signum: int, frame: object) -> None:
+        # In a thread: the interrupted one may hold a lock that closing needs
+        threading.Thread(target=close_connections, daemon=True).start()
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        raise KeyboardInterrupt
+
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    before = signal.signal(signal.SIGINT, handle_sigint)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, before)

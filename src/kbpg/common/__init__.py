@@ -1,0 +1,1 @@
+"""Utilities that know no cluster: errors, secrets, waiting, text, local files."""

@@ -1,0 +1,1 @@
+"""Five disposable hosts in containers."""

@@ -1,0 +1,261 @@
+"""Build stand-ins for the three public base images from packages, on machines that cannot reach a registry.
+
+They carry the public images' tags, so that the project's Dockerfiles run unchanged, and the label
+`kbpg.stand-in=1`, so that they are not mistaken for the real ones.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from kbpg.common.errors import KbpgError
+from kbpg.common.local import bundled_file_path
+from kbpg.drills.lab.docker import build_image, docker
+
+# --- Tools and certificates ---
+
+
+LABEL = "kbpg.stand-in"
+CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----\n?", re.DOTALL)
+DEFAULT_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
+
+
+def stand_in_labels(packages: dict[str, str]) -> dict[str, str]:
+    """Return a stand-in's image labels: the stand-in marker, and the version of each package in it."""
+    return {LABEL: "1", **{f"{LABEL}.{name}": version for name, version in packages.items()}}
+
+
+def run_command(command: Sequence[str], *, timeout: float = 300) -> str:
+    """Run a command and return its standard output; raise KbpgError with its last output lines if it fails."""
+    try:
+        done = subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=timeout,
+            check=False,
+        )
+    except (FileNotFoundError, subprocess.TimeoutExpired) as exc:
+        raise KbpgError(f"could not run `{command[0]}`: {exc}") from exc
+    if done.returncode:
+        lines = [line for line in (done.stderr or done.stdout).splitlines() if line.strip()]
+        raise KbpgError(
+            f"`{' '.join(command[:3])}` failed with exit code {done.returncode}", detail=lines[-8:]
+        )
+    return done.stdout
+
+
+def require_tools(*names: str) -> None:
+    """Check that these programs are installed; as root on Debian, install missing ones from same-named packages."""
+    missing = [name for name in names if not shutil.which(name)]
+    if not missing:
+        return
+    if os.geteuid() == 0 and shutil.which("apt-get"):
+        run_command(["apt-get", "update", "-qq"])
+        run_command(["apt-get", "install", "-y", "-qq", "--no-install-recommends", *missing], timeout=600)
+        missing = [name for name in names if not shutil.which(name)]
+    if missing:
+        raise KbpgError(
+            f"building stand-ins for the public base images requires {', '.join(missing)}",
+            hint="install what is missing, or pull the base images on a machine that can reach a registry",
+        )
+
+
+def apt_build_arguments() -> dict[str, str]:
+    """If this machine's apt accepts expired package lists, as it must for a snapshot mirror, so does the build."""
+    if not shutil.which("apt-config"):
+        return {}
+    value = run_command(["apt-config", "dump", "--format=%v", "Acquire::Check-Valid-Until"])
+    return {"CHECK_VALID_UNTIL": value} if value else {}
+
+
+def find_ca_bundle() -> Path | None:
+    """Return the CA bundle that this machine trusts, if it has one in the usual places."""
+    named = os.environ.get("SSL_CERT_FILE")
+    for bundle in (Path(named) if named else None, DEFAULT_BUNDLE):
+        if bundle and bundle.is_file():
+            return bundle
+    return None
+
+
+def split_pem_certificates(bundle: str) -> set[str]:
+    """Return the PEM certificates of a bundle's text, each with one trailing newline."""
+    return {found.group().rstrip("\n") + "\n" for found in CERTIFICATE.finditer(bundle)}
+
+
+def set_rpath(rpath: str, *files: Path) -> None:
+    """Make ELF files look for their libraries at `rpath`."""
+    run_command(["patchelf", "--set-rpath", rpath, *map(str, files)])
+
+
+def strip_elf_symbols(*files: Path) -> None:
+    """Strip symbols from ELF files if `strip` is installed: smaller images are faster to distribute."""
+    if files and shutil.which("strip"):
+        run_command(["strip", "--strip-unneeded", *map(str, files)])
+
+
+def lab_templates_directory() -> Path:
+    """Return the directory that holds `inventory.yaml.j2`, `host/` and `standin/`."""
+    return bundled_file_path("templates") / "lab"
+
+
+# --- The stand-in for `debian:trixie-slim` ---
+
+
+# The paths that the public slim image excludes; licence files are kept.
+EXCLUDED_PATHS = ("doc/*", "man/*", "info/*", "locale/*", "groff/*", "lintian/*", "linda/*")
+
+
+def build_debian_image(tag: str) -> None:
+    """Build `tag` with mmdebstrap, from the Debian archive that this machine's tools are configured for.
+
+    If the machine trusts more certificates than Debian does, the image trusts them too.
+    """
+    require_tools("mmdebstrap")
+    with TemporaryDirectory(prefix="kbpg-standin-") as scratch:
+        root = Path(scratch) / "root.tar"
+        run_command(mmdebstrap_arguments(root))
+        release, trusted = _read_debian_version_and_ca_bundle(root)
+        imported = docker("import", str(root), timeout=300)
+        context = Path(scratch) / "context"
+        write_extra_ca_certificates(context / "certificates", trusted)
+        dockerfile = lab_templates_directory() / "standin" / "debian.Dockerfile"
+        build_image(
+            context, dockerfile, tag, args={"IMPORTED": imported}, labels=stand_in_labels({"debian": release})
+        )
+
+
+def write_extra_ca_certificates(directory: Path, trusted: str) -> None:
+    """Write one file for each certificate that this machine trusts and the bundle text `trusted` lacks."""
+    directory.mkdir(parents=True)
+    bundle = find_ca_bundle()
+    extra = split_pem_certificates(bundle.read_text()) - split_pem_certificates(trusted) if bundle else set()
+    for number, certificate in enumerate(sorted(extra)):
+        (directory / f"{number:02}.crt").write_text(certificate)
+
+
+def mmdebstrap_arguments(into: Path) -> list[str]:
+    """Return the command that writes a minimal trixie as a tar archive."""
+    options = [f"--dpkgopt=path-exclude=/usr/share/{pattern}" for pattern in EXCLUDED_PATHS]
+    options.append("--dpkgopt=path-include=/usr/share/doc/*/copyright")
+    return ["mmdebstrap", "--variant=minbase", "--include=ca-certificates", *options, "trixie", str(into)]
+
+
+def _read_debian_version_and_ca_bundle(root: Path) -> tuple[str, str]:
+    """Return the archive's Debian version and its CA bundle."""
+    with tarfile.open(root) as archive:
+        texts = []
+        for name in ("./etc/debian_version", "./etc/ssl/certs/ca-certificates.crt"):
+            member = archive.extractfile(name)
+            texts.append(member.read().decode() if member else "")
+    return texts[0].strip(), texts[1]
+
+
+# --- The stand-in for `python:3.12-slim-trixie`: a CPython 3.12 of this machine, moved to /usr/local ---
+
+
+PRINT_VERSION_AND_PREFIX = "import sys; print('%d.%d.%d' % sys.version_info[:3]); print(sys.base_prefix)"
+# The distribution's interpreters, which share their prefix with other software.
+SHARED_PREFIXES = (Path("/usr"), Path("/"))
+# Modules that the public slim image also lacks, or that would need unwanted libraries.
+EXCLUDED_PACKAGES = ("test", "idlelib", "tkinter", "turtledemo", "lib2to3", "ensurepip", "config-*")
+EXCLUDED_MODULES = ("_tkinter*", "nis.*", "_test*", "_xxtest*", "xxlimited*", "_ctypes_test*")
+
+
+def build_python_image(tag: str) -> None:
+    """Build `tag` from the first CPython 3.12 with a prefix of its own on this machine."""
+    require_tools("patchelf")
+    version, prefix = find_python()
+    with TemporaryDirectory(prefix="kbpg-standin-") as scratch:
+        copy_python(prefix, Path(scratch) / "python")
+        build_image(
+            Path(scratch),
+            lab_templates_directory() / "standin" / "python.Dockerfile",
+            tag,
+            labels=stand_in_labels({"python": version}),
+            network="host",
+        )
+
+
+def find_python() -> tuple[str, Path]:
+    """Return the version and prefix of a CPython 3.12 that can be copied; raise KbpgError if there is none."""
+    for interpreter in _candidate_interpreters():
+        asked = subprocess.run(
+            [interpreter, "-I", "-c", PRINT_VERSION_AND_PREFIX],
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=30,
+        )
+        if asked.returncode:
+            continue  # a version manager's shim, without that version installed
+        version, prefix = asked.stdout.splitlines()
+        if version.startswith("3.12.") and Path(prefix) not in SHARED_PREFIXES:
+            return version, Path(prefix)
+    raise KbpgError(
+        "no registry is reachable for the public Python image, and this machine has no CPython 3.12 to build it from",
+        hint="install one, for example with `pyenv install 3.12` or `uv python install 3.12`",
+    )
+
+
+def _candidate_interpreters() -> Iterator[str]:
+    found = shutil.which("python3.12")
+    if found:
+        yield found
+    home = Path.home()
+    for pattern in (
+        ".pyenv/versions/3.12*/bin/python3.12",
+        ".local/share/uv/python/cpython-3.12*/bin/python3.12",
+    ):
+        yield from map(str, sorted(home.glob(pattern)))
+    yield sys.executable
+
+
+def copy_python(prefix: Path, into: Path) -> None:
+    """Copy the interpreter, standard library and pip from `prefix` to `into`, relocated to run as /usr/local."""
+    (into / "bin").mkdir(parents=True)
+    (into / "lib").mkdir()
+    library = into / "lib" / "python3.12"
+    shutil.copytree(
+        prefix / "lib" / "python3.12", library, symlinks=True,
+        ignore=shutil.ignore_patterns(*EXCLUDED_PACKAGES, *EXCLUDED_MODULES, "site-packages", "__pycache__", "*.a"),
+    )  # fmt: skip
+    packages = library / "site-packages"
+    packages.mkdir()
+    # Only pip: other packages, and especially .pth files, are specific to this machine.
+    for part in (prefix / "lib" / "python3.12" / "site-packages").glob("pip*"):
+        shutil.copytree(part, packages / part.name, ignore=shutil.ignore_patterns("__pycache__"))
+    for shared in (prefix / "lib").glob("libpython3*.so*"):
+        shutil.copy2(shared, into / "lib" / shared.name, follow_symlinks=False)
+    shutil.copy2((prefix / "bin" / "python3.12").resolve(), into / "bin" / "python3.12")
+    for name in ("python3", "python"):
+        (into / "bin" / name).symlink_to("python3.12")
+    for name in ("pip", "pip3", "pip3.12"):
+        _write_pip_launcher(into / "bin" / name)
+    _strip_and_relocate_python(into, prefix)
+
+
+def _write_pip_launcher(script: Path) -> None:
+    script.write_text(
+        "#!/usr/local/bin/python3.12\nimport sys\nfrom pip._internal.cli.main import main\nsys.exit(main())\n"
+    )
+    script.chmod(0o755)
+
+
+def _strip_and_relocate_python(root: Path, prefix: Path) -> None:
+    interpreter = root / "bin" / "python3.12"
+    shared = [file for file in (root / "lib").glob("libpython3.12.so.*") if not file.is_symlink()]
+    strip_elf_symbols(interpreter, *shared, *(root / "lib" / "python3.12" / "lib-dynload").glob("*.so"))
+    # After strip, which corrupts files that patchelf has changed.
+    set_rpath("$ORIGIN/../lib", interpreter)
+    for settings in (root / "lib" / "python3.12").glob("_sysconfigdata*.py"):
+        settings.write_text(settings.read_text().replace(str(prefix), "/usr/local"))

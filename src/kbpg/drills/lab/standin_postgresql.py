@@ -1,0 +1,146 @@
+"""Stand-ins for `pgvector/pgvector`: PostgreSQL from conda-forge or Debian, extensions from Debian's source."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import shutil
+from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from kbpg.common.errors import KbpgError
+from kbpg.drills.lab.docker import build_image
+from kbpg.drills.lab.standin import apt_build_arguments, lab_templates_directory, run_command, stand_in_labels
+from kbpg.services.layout import CONTAINER_DATA_PATH
+
+DEBIAN_MAJOR = 17
+"""The major version in Debian's archive. Only its stand-in can install packages of extensions."""
+EXPERIMENTAL_MAJOR = 19
+"""The major version in Debian's experimental suite, which needs the libraries of its testing suite."""
+HYPOPG_VERSION = "1.4.2"
+HYPOPG_SHA256 = "30596ca3d71b33af53326cdf27ed9fc794dc6db33864c531fde1e48c1bf7de7d"
+RECIPE_LABEL = "kbpg.stand-in-recipe"
+_OWN_PACKAGES = ("postgresql", "libpq")
+
+
+@dataclass(frozen=True)
+class ImageVersions:
+    """The versions in one image. Debian chooses its own minor.
+
+    `pgvector_file` is a source archive or a binary package in Debian's archive.
+    """
+
+    minor: str
+    pgvector: str
+    pgvector_file: str
+    pgvector_sha256: str
+
+    @property
+    def major(self) -> int:
+        return int(self.minor.partition(".")[0])
+
+    @property
+    def tag(self) -> str:
+        return f"pgvector/pgvector:{self.pgvector}-pg{self.major}-trixie"
+
+    @property
+    def is_from_debian(self) -> bool:
+        return self.major in (DEBIAN_MAJOR, EXPERIMENTAL_MAJOR)
+
+    @property
+    def dockerfile(self) -> Path:
+        name = "pgvector-debian.Dockerfile" if self.is_from_debian else "pgvector.Dockerfile"
+        return lab_templates_directory() / "standin" / name
+
+    @property
+    def apt_source_script(self) -> Path:
+        return self.dockerfile.with_name("pgdg.sh")
+
+    @property
+    def build_arguments(self) -> dict[str, str]:
+        return {
+            "MAJOR": str(self.major),
+            "SERVER_VERSION": self.minor,
+            # As in the public images
+            "DATA_VOLUME": "/var/lib/postgresql" if self.major >= 18 else CONTAINER_DATA_PATH,
+            "PGVECTOR_FILE": self.pgvector_file,
+            "PGVECTOR_SHA256": self.pgvector_sha256,
+            "HYPOPG_VERSION": HYPOPG_VERSION,
+            "HYPOPG_SHA256": HYPOPG_SHA256,
+            **({"LATER_SUITES": "forky experimental"} if self.major == EXPERIMENTAL_MAJOR else {}),
+        }
+
+    @property
+    def digest(self) -> str:
+        """A stand-in with another digest in `RECIPE_LABEL` is outdated."""
+        texts = [file.read_text(encoding="utf-8") for file in (self.dockerfile, self.apt_source_script)]
+        return hashlib.sha256(json.dumps([texts, self.build_arguments]).encode()).hexdigest()
+
+
+PG16_14 = ImageVersions(
+    "16.14",
+    "0.8.6",
+    "pgvector_0.8.6.orig.tar.gz",
+    "25c9b78cfdaa43c66788d7490246ac24e4fe1c86f19c4b60c089b723f84a4a0d",
+)
+PGVECTOR_VERSION = PG16_14.pgvector
+"""The newest release that can be built from source, and therefore for every major version."""
+RECIPES = (
+    PG16_14,
+    replace(PG16_14, minor="17"),
+    replace(PG16_14, minor="18.6"),
+    ImageVersions(
+        "18.6",
+        "0.8.7",
+        "postgresql-18-pgvector_0.8.7-1_amd64.deb",
+        "fd45bea1f14f4d577e508afe5d6b38b757780c363c27993686ae126aba82d348",
+    ),
+    replace(PG16_14, minor="19"),
+)
+NEWEST_PGVECTOR = {recipe.major: recipe.pgvector for recipe in RECIPES}
+"""By major version. A new lab's inventory has it."""
+
+
+def find_recipe(major: int, pgvector: str = PGVECTOR_VERSION) -> ImageVersions:
+    return next(each for each in RECIPES if (each.major, each.pgvector) == (major, pgvector))
+
+
+def build_pgvector_image(tag: str, recipe: ImageVersions = PG16_14) -> None:
+    """Build `tag` with the versions of `recipe`. Raises `KbpgError`."""
+    major = recipe.major
+    if not recipe.is_from_debian and not shutil.which("micromamba"):
+        raise KbpgError(
+            "building a stand-in for the pgvector image requires micromamba, to get PostgreSQL from conda-forge",
+            hint=f"install micromamba, or load {tag} from a machine that can reach a registry",
+        )
+    with TemporaryDirectory(prefix="kbpg-standin-") as name:
+        environment, context = Path(name) / "environment", Path(name) / "context"
+        context.mkdir()
+        if not recipe.is_from_debian:
+            create = ["micromamba", "create", "--yes", "--quiet", "--always-copy"]
+            create += ["--override-channels", "--channel", "conda-forge", "--prefix", str(environment)]
+            create += ["--relocate-prefix", f"/usr/lib/postgresql/{major}"]
+            run_command([*create, f"postgresql={recipe.minor}"], timeout=900)
+            copy_postgresql(environment, context / "postgresql")
+        shutil.copy(recipe.apt_source_script, context)
+        labels = stand_in_labels({"postgresql": recipe.minor, "pgvector": recipe.pgvector})
+        build_image(
+            context,
+            recipe.dockerfile,
+            tag,
+            args={**recipe.build_arguments, **apt_build_arguments()},
+            labels={**labels, RECIPE_LABEL: recipe.digest},
+            network="host",
+        )
+
+
+def copy_postgresql(environment: Path, into: Path) -> None:
+    """Copy PostgreSQL's files out of a conda environment, plus only the shared libraries of other packages."""
+    for record in (environment / "conda-meta").glob("*.json"):
+        package = json.loads(record.read_text(encoding="utf-8"))
+        for file in map(Path, package["files"]):
+            library = file.parent == Path("lib") and ".so." in file.name
+            if package["name"] in _OWN_PACKAGES or library:
+                (into / file).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copy2(environment / file, into / file, follow_symlinks=False)

@@ -1,0 +1,1 @@
+"""SSH, and SQL and HTTP through it."""

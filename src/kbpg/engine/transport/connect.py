@@ -1,0 +1,127 @@
+"""Connect to all hosts of an inventory in parallel."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import TYPE_CHECKING
+
+from kbpg.common.errors import CommandTimeout, HostError, KbpgError, LoginTimeout
+from kbpg.common.local import YesNoPrompt, run_parallel_jobs
+from kbpg.engine.transport.options import ConnectOptions
+from kbpg.engine.transport.settings import Recorder
+from kbpg.engine.transport.trust import Trust
+from kbpg.inventory.hosts import Ssh
+from kbpg.inventory.model import Inventory
+
+if TYPE_CHECKING:
+    from kbpg.engine.transport.ssh import SshHost
+
+
+def _ssh_settings_for_host(inventory: Inventory, name: str, patience: float | None) -> Ssh:
+    """Return the inventory's SSH settings for a host. Unset values are left to `~/.ssh/config`."""
+    host = inventory.host(name)
+    ssh = inventory.ssh_settings_for(host)
+    if patience is None or inventory.has_explicit_connect_timeout(host):
+        return ssh
+    return dataclasses.replace(ssh, connect_timeout=patience)
+
+
+def _log_in_or_retry(log_in: Callable[[Ssh], SshHost], settings: Ssh, slow_login_timeout: float) -> SshHost:
+    started = time.monotonic()
+    try:
+        return log_in(settings)
+    except (LoginTimeout, CommandTimeout):  # the latter while testing sudo
+        if slow_login_timeout <= settings.connect_timeout:
+            raise
+    host = log_in(dataclasses.replace(settings, connect_timeout=slow_login_timeout))
+    host.late_login_seconds = time.monotonic() - started
+    return host
+
+
+def connect_all(
+    inventory: Inventory,
+    options: ConnectOptions,
+    journal: Recorder,
+    ask: YesNoPrompt | None,
+    stack: ExitStack,
+    only: Collection[str] = (),
+    connected: Callable[[SshHost], object] = lambda host: None,
+) -> tuple[dict[str, SshHost], dict[str, HostError]]:
+    """Connect to all hosts (or `only` these) in parallel. Return the connected hosts, and the errors of the others.
+
+    Prompts run in the caller's thread, where Ctrl-C does not wait for any host. `connected` is called with each
+    connected host in the thread that connected it, and its exceptions are raised here.
+    """
+    # Importing paramiko takes 0.1 s, so wait until the inventory is validated
+    from kbpg.engine.transport.ssh import connect
+
+    trust = Trust.from_inventory(inventory)
+
+    def try_connect(name: str, address: str, ask: YesNoPrompt | None) -> SshHost | HostError:
+        log_in = partial(
+            connect,
+            name,
+            address,
+            journal=journal,
+            ask=ask,
+            accept_new=options.accept_new_host_keys,
+            passwords=options.passwords,
+        )
+        settings = _ssh_settings_for_host(inventory, name, options.patience)
+        try:
+            host = _log_in_or_retry(log_in, settings, options.slow_login_timeout)
+        except HostError as error:
+            return error
+        host.trust = trust
+        try:
+            connected(host)
+        except BaseException:
+            host.close()
+            raise
+        return host
+
+    def close(result: SshHost | HostError) -> None:
+        if not isinstance(result, HostError):
+            result.close()
+
+    jobs = {
+        host.name: partial(try_connect, host.name, str(host.address))
+        for host in inventory.hosts
+        if not only or host.name in only
+    }
+    hosts: dict[str, SshHost] = {}
+    errors: dict[str, HostError] = {}
+    for name, result in run_parallel_jobs(jobs, ask=ask, undo=close).items():
+        if isinstance(result, HostError):
+            errors[name] = result
+        else:
+            hosts[name] = result
+            stack.callback(result.close)
+    return hosts, errors
+
+
+def raise_if_unreachable(
+    unreachable: Mapping[str, HostError],
+    limit: frozenset[str],
+    more_details: Callable[[], Sequence[str]] = tuple,
+) -> None:
+    """Raise a single error for all required hosts that are unreachable.
+
+    In that case `more_details` is called for further problems, which are added as detail lines.
+    """
+    needed = [error for name, error in unreachable.items() if not limit or name in limit]
+    if not needed:
+        return
+    more = tuple(more_details())
+    if len(needed) == 1:
+        needed[0].detail += more
+        raise needed[0]
+    detail = [line for error in needed for line in (str(error), *(f"  {line}" for line in error.detail))]
+    hints = list(dict.fromkeys(error.hint for error in needed if error.hint))
+    raise KbpgError(
+        f"could not connect to {len(needed)} hosts", detail=[*detail, *more], hint="; ".join(hints) or None
+    )

@@ -1,0 +1,1 @@
+"""What the steps place on hosts. Each resource can compare and fix itself."""

@@ -1,0 +1,108 @@
+"""Refuse changes that would leave an installed extension without its files, or PostgreSQL without a library."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from kbpg.cluster.catalog import query_all_databases
+from kbpg.common.errors import Refused
+from kbpg.engine.facts import NotKnown
+from kbpg.engine.model import Runtime
+from kbpg.engine.transport.host import Writer
+from kbpg.inventory.extensions import extension_catalog, extension_libraries
+from kbpg.services.postgres import PRELOAD_SETTING, split_libraries
+from kbpg.services.sql_facts import RowsFact
+from kbpg.steps.resources.container import ONE_OFF_OPTIONS
+
+# An extension whose files are missing already is no reason to keep the current image
+_INSTALLED_QUERY = """
+select current_database()::text, name::text from pg_catalog.pg_available_extensions
+ where installed_version is not null order by 2
+"""
+_LIBRARIES_QUERY = "select pg_ls_dir(setting) from pg_catalog.pg_config where name = 'PKGLIBDIR'"
+_LIST_FILES_SCRIPT = 'ls "$(pg_config --sharedir)/extension" "$(pg_config --pkglibdir)"'
+_KEEP_OR_DROP_HINT = "list it under the database's extensions in the inventory, or run DROP EXTENSION first"
+
+
+def preloaded_libraries(config: Mapping[str, Any]) -> dict[str, str]:
+    """Return `split_libraries` of Patroni's dynamic configuration."""
+    parameters = (config.get("postgresql") or {}).get("parameters") or {}
+    return split_libraries(parameters.get(PRELOAD_SETTING, ""))
+
+
+def _installed_extensions(runtime: Runtime, primary: str) -> list[tuple[Any, ...]]:
+    return query_all_databases(runtime, primary, "installed extensions", _INSTALLED_QUERY)
+
+
+def require_safe_preload_change(
+    runtime: Runtime, primary: str, before: Collection[str], after: Collection[str]
+) -> None:
+    """Raise `Refused` if a node lacks a library that an extension adds, or an extension needs one that is removed."""
+    inventory = runtime.context.inventory
+    added = [name for name in extension_libraries(inventory) if name in after and name not in before]
+    removed = {
+        name
+        for name, setup in extension_catalog(inventory).items()
+        if setup.preload in before and setup.preload not in after
+    }
+    try:
+        if added:
+            _require_libraries_on_every_node(runtime, added)
+        installed = _installed_extensions(runtime, primary) if removed else []
+    except NotKnown as error:
+        raise Refused(
+            f"could not check whether {PRELOAD_SETTING} can be changed: {error.reason}",
+            hint="run this again when every db host is up",
+        ) from error
+    if needed := [f"{name} in database {database}" for database, name in installed if name in removed]:
+        raise Refused(
+            f"an installed extension needs a library that would be removed from {PRELOAD_SETTING}",
+            detail=needed,
+            hint=_KEEP_OR_DROP_HINT,
+        )
+
+
+def _require_libraries_on_every_node(runtime: Runtime, libraries: Collection[str]) -> None:
+    fact = RowsFact(runtime.context.superuser_login(), "libraries", _LIBRARIES_QUERY, live=True)
+    facts = runtime.refresh_facts(dict.fromkeys(runtime.context.db_names, (fact,)))
+    for host in runtime.context.db_names:
+        if runtime.context.inventory.topology.delay_of(host) and facts.get_or_none(fact, host) is None:
+            continue  # it gets kbpg's password late
+        if missing := [name for name in libraries if (f"{name}.so",) not in facts.get(fact, host)]:
+            raise Refused(
+                f"cannot preload {', '.join(missing)}: the image on {host} does not have it",
+                hint="run kbpg apply-all without --host, which installs the new image first",
+            )
+
+
+def list_extension_files(host: Writer, image: str) -> set[str]:
+    """Return the names of an image's control files, extension scripts and libraries. Raises `HostError`."""
+    run = ["docker", "run", "--pull", "never", *ONE_OFF_OPTIONS, image, "sh", "-c", _LIST_FILES_SCRIPT]
+    return set(host.run(run).stdout.split())
+
+
+def require_extensions_in_image(
+    runtime: Runtime, primary: str, host: Writer, image: str, libraries: Collection[str]
+) -> None:
+    """Raise `Refused` if `image` lacks an installed extension or one of `libraries`. Raises `NotKnown`."""
+    installed = _installed_extensions(runtime, primary)
+    files = list_extension_files(host, image)
+    missing = [
+        *(
+            f"extension {name} in database {where}"
+            for where, name in installed
+            if f"{name}.control" not in files
+        ),
+        *(
+            f"library {name} in {PRELOAD_SETTING}"
+            for name in libraries
+            if "/" not in name and f"{name}.so" not in files
+        ),
+    ]
+    if missing:
+        raise Refused(
+            "the new image lacks extensions that are in use; no node was changed",
+            detail=missing,
+            hint=_KEEP_OR_DROP_HINT,
+        )

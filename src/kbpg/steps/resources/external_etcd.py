@@ -1,0 +1,86 @@
+"""What an external etcd must satisfy before Patroni may use it. kbpg cannot repair any of it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Fact, Facts, NotKnown
+from kbpg.engine.model import Requirement
+from kbpg.services.consensus_record import find_record, record_facts
+from kbpg.services.data_directory import Ownership
+from kbpg.services.external_etcd import ExternalEtcdFact, ExternalEtcdView
+from kbpg.steps.resources.preflight import cluster_record_fact, data_directory_fact, patroni_node_fact
+
+MANUAL = "docs/etcd.md#use-an-existing-etcd"
+
+
+class ExternalEtcdAccess(Requirement):
+    """This db host can read and write Patroni's keys."""
+
+    id = "etcd:access"
+
+    def __init__(self, context: Context) -> None:
+        self._view = ExternalEtcdFact.from_context(context)
+
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+        return [(place, self._view)]
+
+    def problem(self, facts: Facts) -> list[str]:
+        view = facts.get(self._view)
+        if view.has_quorum:
+            return []
+        return [
+            f"cannot read and write {self._view.prefix} in etcd: {'; '.join(view.endpoint_errors)}",
+            f"hint: check external_etcd in the inventory, and etcd itself ({MANUAL})",
+        ]
+
+
+class ExternalEtcdKeys(Requirement):
+    """Patroni's keys in etcd are this cluster's. With any others, a node could become a second primary."""
+
+    id = "etcd:keys"
+
+    def __init__(self, context: Context) -> None:
+        self._context, self._view = context, ExternalEtcdFact.from_context(context)
+        inventory = context.inventory
+        self._record, self._data = cluster_record_fact(inventory), data_directory_fact(inventory)
+        self._node = patroni_node_fact(inventory)
+
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+        wanted = (self._view, self._data, self._node, *record_facts(context))
+        return [(name, fact) for name in context.db_names for fact in wanted]
+
+    def problem(self, facts: Facts) -> list[str]:
+        names, prefix = self._context.db_names, self._view.prefix
+        view = self._usable_view(facts)
+        records = (facts.get_or_none(self._record, name) for name in names)
+        recorded = {Ownership.from_record(each.text).system_identifier for each in records if each} - {""}
+        on_disk = {each.system_identifier for name in names if (each := facts.get_or_none(self._data, name))}
+        in_use = find_record(self._context, facts).store == self._context.inventory.consensus
+        foreign = view.system_identifier and view.system_identifier not in recorded | on_disk
+        elsewhere = set(view.nodes.values()) - {host.address for host in self._context.inventory.db}
+        if foreign or (elsewhere and not in_use):  # a clone has the same system identifier
+            running = f", which is running on {', '.join(sorted(elsewhere))}" if elsewhere else ""
+            return [
+                f"the keys under {prefix} in etcd belong to another cluster{running}",
+                f"hint: use another cluster.name or, if that cluster no longer exists: etcdctl del --prefix {prefix}",
+            ]
+        if not in_use:
+            return []
+        nodes = {name: node for name in names if (node := facts.get_or_none(self._node, name))}
+        primaries = {node.name or name for name, node in nodes.items() if node.is_primary}
+        clients = primaries or {each.name or name for name, each in nodes.items() if not view.has_keys}
+        if clients and not clients & view.nodes.keys():
+            return [
+                f"Patroni on {', '.join(sorted(clients))} is not registered in this etcd",
+                "hint: restore external_etcd.endpoints; to move to another etcd, first migrate to consensus: etcd; "
+                "if the old one is lost, run docker stop patroni on all db hosts, then kbpg apply-all",
+            ]
+        return []
+
+    def _usable_view(self, facts: Facts) -> ExternalEtcdView:
+        for view in self._view.views(facts, self._context.db_names).values():
+            if view.has_quorum:
+                return view
+        raise NotKnown("no db host can use etcd")

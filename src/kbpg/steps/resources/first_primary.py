@@ -1,0 +1,247 @@
+"""Choose the primary when the consensus store is lost or empty, but PostgreSQL's data exists.
+
+The rule is the same for every store: the running primary or, without one, the node with the most WAL. On the hosts,
+`on_host/node/first_primary.py` keeps all other nodes from taking the leader lock. See docs/adr/0034-first-primary.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+
+from kbpg.common.errors import Refused
+from kbpg.common.local import parallel_map
+from kbpg.common.phases import Begins, Phase, Progress
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Fact, Facts, FactsByHost, NotKnown
+from kbpg.engine.model import Change, Resource, Runtime, Want
+from kbpg.engine.transport.host import Writer
+from kbpg.services.checkpointer import stop_patroni_container
+from kbpg.services.consensus import consensus_state, consensus_store
+from kbpg.services.data_directory import DataFact, ownership_record_path
+from kbpg.services.docker import DB_CONTAINERS
+from kbpg.services.external_etcd import key_prefix
+from kbpg.services.files import FileFact, directory_timestamp
+from kbpg.services.layout import OWNER, PATRONI, host_paths
+from kbpg.services.membership import find_unlisted_hosts, membership_facts
+from kbpg.services.node_package import guard_of
+from kbpg.services.patroni import NO_CONFIGURATION, ConfigFact, NodeFact
+from kbpg.steps.resources.wal_position import NO_DATA, most_advanced_host, read_wal_positions
+
+
+class StoreRebuildPhase(Phase):
+    """Nothing is recorded: the next run chooses again. `apply-all` has its own stages for the last two."""
+
+    RESET_HOST = Begins()
+    ALLOW_PRIMARY = Begins("only {host} may become the primary")
+    CREATE_MEMBERS = Begins()
+    AWAIT_PRIMARY = Begins()
+
+
+@dataclass(frozen=True)
+class StoreLoss:
+    """`lost` are the hosts whose members have lost their data, if the `remaining` ones are too few for a quorum.
+
+    Without `lost`, the store works but lacks Patroni's keys. `chosen` is the node that may take the lock, or "".
+    """
+
+    title: str
+    lost: tuple[str, ...] = ()
+    remaining: tuple[str, ...] = ()
+    chosen: str = ""
+
+    def __str__(self) -> str:
+        if self.lost:
+            return f"{self.title} has lost its data on {', '.join(self.lost)}"
+        return f"{self.title} does not have the cluster's keys"
+
+
+class StoreInspector:
+    def __init__(self, context: Context) -> None:
+        paths, port = host_paths(context), context.inventory.ports.patroni
+        self._context, self._store = context, consensus_store(context)
+        self._config, self._status = ConfigFact(port), self._store.status_fact()
+        self._data, self._record = DataFact(paths.data_mount), FileFact(ownership_record_path(paths.base))
+        self._chosen, self._member_data = FileFact(paths.first_primary_file), self._store.data_fact()
+        facts = (self._config, self._status, self._data, self._record, self._chosen, self._member_data)
+        self.facts: FactsByHost = {
+            host.name: tuple(filter(None, facts)) for host in context.inventory.topology.voter_hosts
+        }
+
+    def read_loss(self, runtime: Runtime) -> StoreLoss | None:
+        return self.find_loss(runtime.refresh_facts(self.facts))
+
+    def find_loss(self, facts: Facts) -> StoreLoss | None:
+        nodes = [name for name in self.facts if self._has_node(facts, name)]
+        members, names = consensus_state(facts, self._context), self._context.topology.voters
+        prefix = key_prefix(self._context.inventory)
+        chosen = next(
+            (n for n in names if (f := facts.get_or_none(self._chosen, n)) and f.text == prefix), ""
+        )
+        remaining = tuple(name for name in self.facts if self._may_have_member(facts, name))
+        lost = tuple(name for name in nodes if name not in remaining)
+        if lost and len(remaining) <= len(lost) and not members.hosts_with_quorum:
+            return StoreLoss(self._store.title, lost, remaining, chosen)
+        known = {self._has_keys(facts, name) for name in members.hosts_with_quorum} - {None}
+        return StoreLoss(self._store.title, chosen=chosen) if nodes and known == {False} else None
+
+    def _has_node(self, facts: Facts, host: str) -> bool:
+        data = facts.get_or_none(self._data, host)
+        return bool(data and data.version and facts.get_or_none(self._record, host))
+
+    def _may_have_member(self, facts: Facts, host: str) -> bool:
+        if self._member_data is None or facts.get_or_none(self._status, host) is not None:
+            return True
+        return facts.get_or_none(self._member_data, host) is not False
+
+    def _has_keys(self, facts: Facts, host: str) -> bool | None:
+        if (found := facts.get(self._status, host).has_keys) is not None:
+            return found
+        try:
+            facts.get(self._config, host)
+        except NotKnown as error:
+            return False if error.reason == NO_CONFIGURATION else None
+        return True
+
+
+def choose_first_primary(runtime: Runtime, without: Collection[str] = ()) -> str:
+    """Return the only node that may become the primary. Changes nothing.
+
+    Raises `Refused` if another node may be ahead of it, unless that one is in `without`.
+    """
+    context, node = runtime.context, NodeFact(runtime.context.inventory.ports.patroni)
+    _require_all_nodes_listed(runtime)
+    facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
+    primaries = [n for n in context.db_names if (status := facts.get_or_none(node, n)) and status.is_primary]
+    if len(primaries) > 1:
+        raise Refused(f"{' and '.join(primaries)} are both running as the primary", hint="kbpg diagnose")
+    if primaries:
+        return primaries[0]
+    voters = context.topology.voters
+    positions = {
+        n: found for n, found in read_wal_positions(runtime).items() if n in voters and found != NO_DATA
+    }
+    if len(positions) == 1 and positions.keys() <= runtime.hosts.keys():
+        return next(iter(positions))
+    lines = [f"{name}: {position}" for name, position in positions.items()]
+    if unknown := [
+        name for name, found in positions.items() if isinstance(found, str) and name not in without
+    ]:
+        raise _may_be_ahead(unknown, lines)
+    identifiers = {found.identifier for found in positions.values() if not isinstance(found, str)}
+    chosen = most_advanced_host(positions)
+    if chosen is None or len(identifiers) > 1:
+        why = "the nodes have different system identifiers" if chosen else "no node has readable data"
+        raise Refused(f"cannot choose the primary: {why}", detail=lines, hint="kbpg diagnose")
+    for line in lines:
+        runtime.say(line)
+    return chosen
+
+
+def _may_be_ahead(hosts: list[str], detail: list[str]) -> Refused:
+    return Refused(
+        f"cannot choose the primary: {', '.join(hosts)} may have commits that the other nodes lack",
+        detail=detail,
+        hint="bring it back or, if it is permanently lost and powered off, give up those commits: "
+        f"kbpg consensus rebuild --without {' --without '.join(hosts)}",
+    )
+
+
+def _require_all_nodes_listed(runtime: Runtime) -> None:
+    unlisted_hosts = find_unlisted_hosts(
+        runtime.context, runtime.refresh_facts(membership_facts(runtime.context))
+    )
+    if demoted := [each.address for each in unlisted_hosts if each.loses_vote]:
+        raise Refused(
+            f"cannot choose the primary: {', '.join(demoted)} is replica-only in the inventory, but still has a vote",
+            hint="give the hosts their former roles, and change them when the cluster has a primary",
+        )
+    if unlisted := [each.address for each in unlisted_hosts if "db" in each.roles and not each.moved]:
+        raise Refused(
+            f"cannot choose the primary: the inventory lacks the db host {', '.join(unlisted)}, which may have "
+            "commits that the other nodes lack",
+            hint="list it again, and remove it when the cluster has a primary",
+        )
+
+
+def allow_first_primary(context: Context, host: Writer) -> None:
+    """Let this node take the leader lock in the empty store, once."""
+    prefix = key_prefix(context.inventory).encode()
+    host.write(host_paths(context).first_primary_file, prefix, owner=OWNER, mode=0o600)
+
+
+def prepare_empty_store(runtime: Runtime, chosen: str, *, reset: bool) -> None:
+    """Ensure that only `chosen` can get the lock. With `reset`, the members' data is moved aside first."""
+    context, store, when = runtime.context, consensus_store(runtime.context), directory_timestamp()
+    names = [host.name for host in context.inventory.db if host.name in runtime.hosts]
+    stopped = _nodes_to_stop(runtime, names, store.nodes_to_stop_for_reset if reset else ())
+    parallel_map(lambda name: stop_patroni_container(runtime, name), stopped)
+    progress = Progress(runtime.say)
+    for name in names:
+        progress.begin(StoreRebuildPhase.RESET_HOST)
+        runtime.hosts[name].run(["rm", "-f", host_paths(context).first_primary_file])
+        if (
+            reset
+            and not context.inventory.topology.is_replica_only(name)
+            and (aside := store.reset_member(runtime.hosts[name], when))
+        ):
+            runtime.say(f"{name}: the old {store.title} data is kept in {aside}")
+    progress.begin(StoreRebuildPhase.ALLOW_PRIMARY, host=chosen)
+    allow_first_primary(context, runtime.hosts[chosen])
+    for name in set(stopped) - set(context.db_names):  # the other cluster of an upgrade, which no step starts
+        runtime.hosts[name].run(["docker", "start", PATRONI])
+
+
+def _nodes_to_stop(runtime: Runtime, names: list[str], always: Collection[str]) -> list[str]:
+    """A node that an earlier kbpg started has no guard. It is safe only if it is the primary, or follows it."""
+    node = NodeFact(runtime.context.inventory.ports.patroni)
+    facts = runtime.refresh_facts(dict.fromkeys(names, (DB_CONTAINERS, node)))
+    statuses = {name: status for name in names if (status := facts.get_or_none(node, name))}
+    serving = any(each.is_primary for each in statuses.values())
+    safe = {name for name, each in statuses.items() if serving and (each.is_primary or each.receiving)}
+    try:
+        containers = {n: found for n in names if (found := facts.get(DB_CONTAINERS, n).get(PATRONI))}
+    except NotKnown as error:
+        raise Refused(f"could not list a db host's containers: {error}", hint="kbpg diagnose") from None
+    safe |= {name for name, found in containers.items() if guard_of(found["Config"]["Cmd"])}
+    return [name for name in containers if name in always or name not in safe]
+
+
+class FirstPrimary(Resource):
+    """The consensus store has the cluster's keys, or a node is chosen to become the primary and write them."""
+
+    id = "consensus:first primary"
+
+    def __init__(self, context: Context) -> None:
+        self._context, self._inspector = context, StoreInspector(context)
+
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+        return [(name, fact) for name, facts in self._inspector.facts.items() for fact in facts]
+
+    def want(self, facts: Facts) -> Want:
+        return {"known": True}
+
+    def have(self, facts: Facts) -> Want:
+        loss = self._inspector.find_loss(facts)
+        return {"known": loss is None or bool(loss.chosen and not loss.remaining)}
+
+    def diff(self, change: Change, facts: Facts) -> list[str]:
+        rule = "start with an empty store, and keep the running primary or promote the node with the most WAL"
+        return [str(self._inspector.find_loss(facts)), rule]
+
+    def plan_notes(self, facts: Facts) -> list[str]:
+        return consensus_store(self._context).warnings
+
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        loss, context = self._inspector.read_loss(runtime), runtime.context
+        if loss is None:
+            return
+        if loss.lost and (down := [name for name in self._inspector.facts if name not in runtime.hosts]):
+            raise _may_be_ahead(down, [str(loss), f"{', '.join(down)}: host is unreachable"])
+        chosen = choose_first_primary(runtime)
+        excluded = [name for name in context.topology.voters if name not in context.scope]
+        if chosen in excluded or (loss.lost and excluded):
+            raise Refused(
+                f"{loss}, and {chosen} must be the primary", hint="run kbpg apply-all without --host"
+            )
+        prepare_empty_store(runtime, chosen, reset=bool(loss.lost))

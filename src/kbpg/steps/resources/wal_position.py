@@ -1,0 +1,129 @@
+"""Read a node's WAL position from its data directory, whether or not PostgreSQL is running."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from kbpg.common.errors import KbpgError
+from kbpg.common.local import load_host_script, parallel_map
+from kbpg.common.wal import DEFAULT_SEGMENT_SIZE, format_lsn, parse_lsn, segment_number, timeline_of
+from kbpg.engine.context import Context
+from kbpg.engine.model import Runtime
+from kbpg.engine.transport.host import Writer
+from kbpg.services.data_directory import DataFact
+from kbpg.services.layout import OWNER, host_paths, patroni_image_name
+from kbpg.steps.resources.container import ONE_OFF_OPTIONS
+
+NO_DATA = "holds no data"
+"""The result for a node that certainly has no data. Any other text means that its data may be the most advanced."""
+TIMEOUT = 300.0
+"""Seconds to read all WAL since the last checkpoint; pg_waldump reads about 100 MB per second."""
+
+_PRIMARY_STATES = ("in production", "shutting down", "shut down", "in crash recovery")
+_SCRIPT = load_host_script("wal-position.sh")
+
+
+@dataclass(frozen=True, order=True)
+class WalPosition:
+    """A WAL position, ordered by timeline and then by LSN. `lsn` is in bytes."""
+
+    timeline: int
+    lsn: int
+    identifier: str = ""
+    was_primary: bool = field(default=False, compare=False)
+
+    def __str__(self) -> str:
+        return f"timeline {self.timeline}, {format_lsn(self.lsn)}"
+
+
+def parse_wal_position(text: str) -> WalPosition:
+    """Return the position from the script's output. Raises `ValueError` if it is incomplete."""
+    parts = [line.partition(":") for line in text.splitlines()]
+    values = {name.strip(): value.strip() for name, _, value in parts}
+    segments = re.search(r"^kbpg-segments (\w+) (\w+)$", text, re.MULTILINE)
+    if "Database system identifier" not in values or segments is None:
+        raise ValueError("pg_controldata reported no system identifier")
+    found = [
+        (int(values["Latest checkpoint's TimeLineID"]), parse_lsn(values["Latest checkpoint location"])),
+        (
+            int(values["Min recovery ending loc's timeline"]),
+            parse_lsn(values["Minimum recovery ending location"]),
+        ),
+    ]
+    if segments[1] != "none":
+        size = int(values.get("Bytes per WAL segment", DEFAULT_SEGMENT_SIZE))
+        found.append((timeline_of(segments[1]), _end_of_valid_wal(text, segments[1], segments[2], size)))
+    timeline, lsn = max(found)
+    was_primary = values.get("Database cluster state") in _PRIMARY_STATES
+    return WalPosition(timeline, lsn, values["Database system identifier"], was_primary)
+
+
+def _end_of_valid_wal(text: str, first: str, last: str, size: int) -> int:
+    """Return where the valid WAL of these segments ends: the last record that pg_waldump could read."""
+    stopped = re.search(r"error in WAL record at ([0-9A-F]+/[0-9A-F]+)", text)
+    if stopped:
+        return parse_lsn(stopped[1])
+    if re.search(r"could not find a valid record", text):
+        return segment_number(first, size) * size
+    return (segment_number(last, size) + 1) * size
+
+
+def read_wal_position(context: Context, host: Writer) -> WalPosition | str:
+    """Return the WAL position on `host`, or why it is unknown. Changes nothing.
+
+    A temporary container without network reads it from a read-only mount, as the data's owner.
+    """
+    mount = f"{host_paths(context).data_mount}:/data:ro"
+    image = patroni_image_name(context.inventory.versions.postgresql)
+    argv = ["docker", "run", *ONE_OFF_OPTIONS, "--user", OWNER, "--volume", mount]
+    try:
+        output = host.run([*argv, "--entrypoint", "sh", image, "-c", _SCRIPT], timeout=TIMEOUT)
+        return parse_wal_position(output.stdout)
+    except (KbpgError, ValueError, KeyError) as error:
+        return f"could not read its WAL position: {str(error).splitlines()[0]}"
+
+
+def read_wal_positions(runtime: Runtime) -> dict[str, WalPosition | str]:
+    """Return each node's WAL position, or why it is unknown. May take minutes (`TIMEOUT`)."""
+    data = DataFact(host_paths(runtime.context).data_mount)
+    facts = runtime.refresh_facts(dict.fromkeys(runtime.context.db_names, (data,)))
+
+    def read_host_position(name: str) -> WalPosition | str:
+        if name not in runtime.hosts:
+            return "host is unreachable"
+        found = facts.get_or_none(data, name)
+        if found is not None and not found.present:
+            return NO_DATA
+        return read_wal_position(runtime.context, runtime.hosts[name])
+
+    names = runtime.context.db_names
+    return dict(zip(names, parallel_map(read_host_position, names), strict=True))
+
+
+def most_advanced_host(positions: Mapping[str, WalPosition | str]) -> str | None:
+    """Return the host with the highest position, or None if none is known. A former primary wins a tie."""
+    known = {name: found for name, found in positions.items() if isinstance(found, WalPosition)}
+    return max(known, key=lambda n: (known[n].timeline, known[n].lsn, known[n].was_primary), default=None)
+
+
+def describe_unknown_positions(
+    positions: Mapping[str, WalPosition | str], without: Sequence[str] = ()
+) -> str | None:
+    """Return a message about nodes that have or may have data at an unknown position, or None.
+
+    One of them may be the most advanced, and a primary that starts from an earlier position would rewind it.
+    `without` are the nodes that the user has excluded.
+    """
+    found = {
+        name: why
+        for name, why in positions.items()
+        if isinstance(why, str) and why != NO_DATA and name not in without
+    }
+    if not found:
+        return None
+    listed = "; ".join(f"{name}: {why}" for name, why in found.items())
+    return f"{listed}; that data may be the most advanced; fix the problem, or proceed with --without " + (
+        " --without ".join(found)
+    )
