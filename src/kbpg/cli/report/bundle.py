@@ -79,7 +79,7 @@ class Bundle:
         self._add_json("findings.json", document)
         if diagnosis.snapshot:
             state = diagnosis.snapshot.health.state
-            self._add_json("status.json", [asdict(each) for each in (*state.members, *state.proxies)])
+            self._add_json("status.json", [*map(asdict, state.members), *map(asdict, state.proxies)])
 
     def add_journal(self, directory: Path) -> None:
         lines = self._files["journal.txt"] = []
