@@ -1,6 +1,6 @@
 """Write down which alerts each fault drill sets off, how soon, and how long they last.
 
-    .venv/bin/python bench/alerts.py [--lab .lab] [--only leader-poweroff,switchover] [--quiet MINUTES] [--json FILE]
+    script/bench alerts [--lab .lab] [--only leader-poweroff,switchover] [--quiet MINUTES] [--json FILE]
 
 Runs every drill of `kbpg drill` on a lab, one after the other, and asks Prometheus when which alert fired. Where the
 lab's inventory has no `monitoring.server`, the last proxy is it meanwhile. Before each drill the cluster is whole and

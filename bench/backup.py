@@ -1,6 +1,6 @@
 """Measure write throughput with WAL archiving, and the restore of a 1 GB table, on a running lab.
 
-    python bench/backup.py .lab/inventory.yaml
+    script/bench backup .lab/inventory.yaml
 
 The inventory needs `backup:` with `restore_test_every: 0` (`prove_every` in older commits). To compare with another
 commit, install the cluster with that commit and run its copy of this script with PYTHONPATH set to its src directory.

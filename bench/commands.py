@@ -1,6 +1,6 @@
 """Time status, diagnose and a no-op apply-all, relative to pyinfra only connecting to the same hosts.
 
-    KBPG_LAB=.lab .venv/bin/python -m bench.commands --pyinfra PATH
+    KBPG_LAB=.lab script/bench commands --pyinfra PATH
 
 The lab's cluster is replaced by one with backups and monitoring. The commands alternate within each round.
 """

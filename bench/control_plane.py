@@ -1,6 +1,6 @@
 """Compare the CPU time of an idle cluster and of `kbpg diagnose` with an earlier commit, on the same lab.
 
-    PYTHONPATH=. .venv/bin/python bench/control_plane.py [--baseline 98a6183b] [--rounds 2]
+    script/bench control_plane [--baseline 98a6183b] [--rounds 2]
 
 It destroys the lab's cluster. In each round the earlier commit installs one with backups and monitoring, and the
 current source takes it over.

@@ -1,6 +1,6 @@
 """Compare the three ways to the leader with pgbench: straight, over HAProxy, over PgBouncer and HAProxy.
 
-    .venv/bin/python bench/datapath.py [--lab .lab] [--rounds 3] [--seconds 5] [--clients 8,200,1000]
+    script/bench datapath [--lab .lab] [--rounds 3] [--seconds 5] [--clients 8,200,1000]
                                        [--only WORKLOAD] [--scale 10] [--json]
 
 The lab must be up and its cluster whole (kbpg apply-all). pgbench runs as the application's user in a throw-away

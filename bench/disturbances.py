@@ -1,6 +1,6 @@
 """Count how often each failover preset fails over where it need not: the leader is disturbed, and not dead.
 
-    .venv/bin/python bench/disturbances.py [--lab .lab] [--presets instant,fast] [--only frozen-4,cut-4] [--times 3]
+    script/bench disturbances [--lab .lab] [--presets instant,fast] [--only frozen-4,cut-4] [--times 3]
 
 On a lab, as root of the machine that it runs on: hosts stand still by the cgroup freezer, and disks are slow by
 strace, which has to be installed. Clients work all the time, as in `kbpg drill`. Standard output gets a table,

@@ -1,6 +1,6 @@
 """Measure what PgBouncer clients see when the primary changes, on a running lab.
 
-    python bench/failover.py .lab/inventory.yaml kill power-off partition switchover
+    script/bench failover .lab/inventory.yaml kill power-off partition switchover
 
 Eight clients insert rows through port 6432 of both proxies, and reconnect 50 ms after an error. Each run reports the
 most errors and the longest time without a commit of any client. The exit code is 1 if an acknowledged row is missing.

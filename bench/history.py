@@ -1,6 +1,6 @@
 """Measure on a lab what the query history costs: pgbench throughput with and without it, and its CPU time.
 
-    .venv/bin/python bench/history.py [--lab .lab] [--pairs 20]
+    script/bench history [--lab .lab] [--pairs 20]
 
 The lab's cluster must have `query_history:`. pg_stat_statements is filled with 5,000 entries. While pgbench runs, the
 collectors are paused and resumed in the order on, off, off, on. Work that falls due during a pause is done during the

@@ -1,6 +1,6 @@
 """Measure the size of one host's query history at full retention, and the time to read it.
 
-    .venv/bin/python bench/history_size.py [--statements 5000]
+    script/bench history_size [--statements 5000]
 
 Every statement runs in every minute on both nodes that the host records, and 200 of them are seen waiting.
 Time whose minutes would have expired is added ten minutes or an hour at once, with correspondingly larger counters.

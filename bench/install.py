@@ -1,6 +1,6 @@
 """Measure kbpg on a lab: installing, changing nothing, changing one option, planning. JSON on standard output.
 
-    .venv/bin/python bench/install.py [--runs 5] [--lab .lab] [--images]
+    script/bench install [--runs 5] [--lab .lab] [--images]
 
 Each figure is the wall time of the whole process, Python's start included, in seconds. The lab must be up and its
 images present (run apply-all once). The hosts' clusters and data are removed between runs: never point it at

@@ -1,6 +1,6 @@
 """Compare on a lab what `pgbouncer.isolation` costs: `idle`, `strict`, and no cleaning of sessions at all.
 
-    .venv/bin/python bench/isolation.py [--lab .lab] [--rounds 7] [--seconds 3] [--ini NAME=FILE] [--json]
+    script/bench isolation [--lab .lab] [--rounds 7] [--seconds 3] [--ini NAME=FILE] [--json]
 
 The lab must be up and its cluster whole (kbpg apply-all). For each way one more PgBouncer runs on the first proxy,
 with that proxy's configuration but for the cleaning; `--ini` adds another pgbouncer.ini, such as that of an older

@@ -1,6 +1,6 @@
 """Measure on a lab what monitoring costs: PostgreSQL's throughput and latency with it and without, and its own use.
 
-    .venv/bin/python bench/monitoring.py [--lab .lab] [--rounds 4] [--seconds 15] [--json]
+    script/bench monitoring [--lab .lab] [--rounds 4] [--seconds 15] [--json]
 
 The lab must be up and its cluster whole (kbpg apply-all). Where its inventory has no `monitoring.server`, the last
 proxy is it meanwhile. Every container of monitoring is at work and paused by turns. A run lasts as long as Prometheus

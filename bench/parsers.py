@@ -1,12 +1,13 @@
 """Measure the CPU time of the log parser and the history's scrubber, at the usual size and at ten times that.
 
-    .venv/bin/python bench/parsers.py
+    script/bench parsers
 
 This needs no lab. Both truncate long input, so ten times the size is also measured with ten times their limits.
 """
 
 from __future__ import annotations
 
+import argparse
 import time
 import timeit
 from collections.abc import Callable
@@ -47,6 +48,7 @@ def milliseconds(parse: Callable[[str], object], text: str) -> float:
 
 
 def main() -> None:
+    argparse.ArgumentParser(description=__doc__).parse_args()
     print("| input | usual size | ten times | with ten times the limits |\n|---|---|---|---|")
     for name, (parse, text) in CASES.items():
         usual = milliseconds(parse, text)

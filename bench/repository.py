@@ -1,6 +1,6 @@
 """Compare archiving, backup and restore with pgBackRest tuned by hand, on S3 with 50 ms of latency.
 
-    PYTHONPATH=. .venv/bin/python bench/repository.py
+    script/bench repository
 
 This destroys the lab's cluster, and needs the MinIO that `script/test backup` installs. It installs an earlier commit
 on a single host, measures its archiving, and updates the cluster to the current source.

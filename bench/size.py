@@ -1,8 +1,8 @@
 """Measure operations on a large database under steady writes, on a running lab.
 
-    PYTHONPATH=. .venv/bin/python bench/size.py --gigabytes 1
-    PYTHONPATH=. .venv/bin/python bench/size.py --gigabytes 10 grow backup switchover
-    PYTHONPATH=. .venv/bin/python bench/size.py failover replica restore
+    script/bench size --gigabytes 1
+    script/bench size --gigabytes 10 grow backup switchover
+    script/bench size failover replica restore
 
 `install` destroys the lab's cluster. Every other part continues with the cluster as it is, and all of them together
 need six times the size in disk space.

@@ -1,8 +1,8 @@
 """Measure how long clients wait in major version upgrades, and the initial copy of an import, on a running lab.
 
-    PYTHONPATH=. python bench/upgrade.py .lab/inventory.yaml live --runs 5 [--gigabytes 3] [--tables 4000]
-    PYTHONPATH=. python bench/upgrade.py .lab/inventory.yaml in-place
-    PYTHONPATH=. python bench/upgrade.py .lab/inventory.yaml import
+    script/bench upgrade .lab/inventory.yaml live --runs 5 [--gigabytes 3] [--tables 4000]
+    script/bench upgrade .lab/inventory.yaml in-place
+    script/bench upgrade .lab/inventory.yaml import
 
 The cluster must be installed with PostgreSQL 16 and `wal_level: logical`, and the stand-in image for 17 must exist.
 An import needs the application's database to be empty.

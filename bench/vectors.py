@@ -1,6 +1,6 @@
 """Measure pgvector on a lab through PgBouncer: building an HNSW index, searching with it, and how much it finds.
 
-    .venv/bin/python bench/vectors.py [--lab .lab] [--rows 20000] [--sizes 384,768,1536] [--seconds 5] [--json]
+    script/bench vectors [--lab .lab] [--rows 20000] [--sizes 384,768,1536] [--seconds 5] [--json]
 
 Each size is measured with the settings that kbpg computes and with PostgreSQL's defaults for those that a session can
 change. The vectors are sums of two topics and some noise, from a fixed seed: near neighbours exist, as among texts.
