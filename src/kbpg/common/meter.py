@@ -30,6 +30,11 @@ class StallTimer:
         return time.monotonic() - self._advanced_at >= self.seconds
 
 
+def estimate_seconds(*, done: float, elapsed: float, remaining: float) -> float | None:
+    """Return the time for the remaining work at the rate so far; None without progress."""
+    return elapsed * remaining / done if done > 0 else None
+
+
 @dataclass(frozen=True)
 class _Sample:
     taken_at: float
@@ -64,9 +69,7 @@ class Meter:
             return None
         first, last = self._samples[0], self._samples[-1]
         done = first.remaining - last.remaining
-        if done <= 0:
-            return None
-        return last.remaining / done * (last.taken_at - first.taken_at)
+        return estimate_seconds(done=done, elapsed=last.taken_at - first.taken_at, remaining=last.remaining)
 
 
 def format_bytes(count: int) -> str:

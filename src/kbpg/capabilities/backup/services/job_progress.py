@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from kbpg.common.meter import format_estimate
+from kbpg.common.meter import estimate_seconds, format_estimate
 
 LOG_INTERVAL = 30.0
 
@@ -30,8 +30,9 @@ class JobProgress:
             self._first_percent = percent
         self._percent = percent
         text = f"{phase}, {percent:.0f} %"
-        if percent > self._first_percent:
-            seconds = (now - self._first_at) * (100 - percent) / (percent - self._first_percent)
+        done = percent - self._first_percent
+        seconds = estimate_seconds(done=done, elapsed=now - self._first_at, remaining=100 - percent)
+        if seconds is not None:
             text += f", about {format_estimate(seconds)} remaining"
         self._show(text)
         if now - self._logged_at >= LOG_INTERVAL:
