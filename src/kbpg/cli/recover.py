@@ -46,6 +46,7 @@ from kbpg.operations.recover.inventories import RecoveredInventories, arrange_fi
 from kbpg.operations.recover.passwords import RecoveredPasswords, recover_passwords
 from kbpg.operations.recover.peer import reconstruct_peer
 from kbpg.services.layout import Layout
+from kbpg.services.state_file import newest_of
 
 DEFAULT_BASE_DIR = Cluster.model_fields["base_dir"].default
 MAX_RECORDS_FOLLOWED = 10
@@ -179,7 +180,7 @@ class _Recovery:
             self._console.log_line("warning: " + "\n".join(disagreement.lines()), Style.WARNING)
         if from_host:
             return copies.from_host(from_host)
-        newest = max((*copies.usable.values(), self._record), key=lambda each: each.serial)
+        newest = newest_of((*copies.usable.values(), self._record)) or self._record
         require_second_host(copies.with_sole_sources(newest).revisions[-1])
         return newest
 

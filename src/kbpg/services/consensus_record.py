@@ -11,9 +11,9 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
 from kbpg.inventory.model import ConsensusName
 from kbpg.inventory.rules import lacks_external_etcd
-from kbpg.services.data_directory import ownership_record_path, parse_json_object
+from kbpg.services.data_directory import ownership_record_path
 from kbpg.services.files import FileFact
-from kbpg.services.state_file import CONSENSUS_STATE
+from kbpg.services.state_file import CONSENSUS_STATE, newest_of
 
 _NAMES = get_args(ConsensusName)
 RESERVED_LEADER = "kbpg-former-primary"
@@ -52,16 +52,20 @@ def _ownership_fact(context: Context) -> FileFact:
 
 def find_record(context: Context, facts: Facts) -> ConsensusRecord:
     """A cluster that has only ever used Raft has no record. Empty hosts get the inventory's store."""
-    names, found = [host.name for host in context.inventory.db], []
-    for file in (facts.get_or_none(CONSENSUS_STATE.fact(context), name) for name in names):
-        fields = parse_json_object(file.text if file else None)
-        if fields.get("store") in _NAMES and isinstance(fields.get("serial"), int):
-            store = cast("ConsensusName", fields["store"])
-            leaving = other_store(store) if fields.get("leaving") is True else fields.get("leaving")
-            found.append(ConsensusRecord(store, leaving if leaving in _NAMES else None, fields["serial"]))
+    names = [host.name for host in context.inventory.db]
+    # Every command reads this file, also in an emergency, so damage is not refused
+    copies = CONSENSUS_STATE.copies(context, facts, names, _parse_record, skip_damaged=True)
     installed = any(facts.get_or_none(_ownership_fact(context), name) for name in names)
     default = IMPLIED_RECORD if installed else ConsensusRecord(context.inventory.consensus)
-    return max(found, key=lambda each: each.serial, default=default)
+    return newest_of(copies.values()) or default
+
+
+def _parse_record(text: str) -> ConsensusRecord:
+    fields = json.loads(text)
+    if fields["store"] not in _NAMES or not isinstance(fields["serial"], int):
+        raise ValueError("invalid store or serial")
+    leaving = other_store(fields["store"]) if fields.get("leaving") is True else fields.get("leaving")
+    return ConsensusRecord(fields["store"], leaving if leaving in _NAMES else None, fields["serial"])
 
 
 def with_store(context: Context, store: ConsensusName) -> Context:

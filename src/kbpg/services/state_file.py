@@ -4,17 +4,33 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
+from typing import Protocol, TypeVar
 
-from kbpg.common.errors import HostError
+from kbpg.common.errors import HostError, Refused
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, FactsByHost
+from kbpg.engine.facts import Facts, FactsByHost, NotKnown
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Writer
 from kbpg.services.files import FileFact
 from kbpg.services.layout import host_paths
+
+
+class _HasSerial(Protocol):
+    @property
+    def serial(self) -> float: ...
+
+
+State = TypeVar("State")
+Copy = TypeVar("Copy", bound=_HasSerial)
+
+
+class DamagedState(Refused):
+    def __init__(self, hosts: list[str], path: str) -> None:
+        super().__init__(f"{', '.join(hosts)}: {path} is damaged", hint="copy it from another db host")
+        self.hosts = hosts
 
 
 @dataclass(frozen=True)
@@ -43,6 +59,30 @@ class StateFile:
     def hosts_having(self, context: Context, facts: Facts) -> list[str]:
         """Return the hosts that are known to have the file."""
         return [name for name in self.facts_by_host(context) if facts.get_or_none(self.fact(context), name)]
+
+    def copies(
+        self,
+        context: Context,
+        facts: Facts,
+        hosts: Iterable[str],
+        parse: Callable[[str], State],
+        *,
+        skip_damaged: bool = False,
+    ) -> dict[str, State | None]:
+        """Return the state on each host that responded, None where it is absent. Raises `DamagedState`."""
+        found = dict[str, State | None]()
+        damaged = []
+        for name in hosts:
+            try:
+                file = facts.get(self.fact(context), name)
+                found[name] = parse(file.text or "") if file else None
+            except NotKnown:
+                continue
+            except (KeyError, TypeError, ValueError, RecursionError):
+                damaged.append(name)
+        if damaged and not skip_damaged:
+            raise DamagedState(damaged, self.path(context))
+        return found
 
     def write(self, context: Context, host: Writer, text: str) -> None:
         """Replace the file atomically and durably. Raises `HostError`."""
@@ -77,6 +117,11 @@ class StateFile:
                 self.remove(runtime.context, _connected_host(runtime, name))
 
 
+def newest_of(copies: Iterable[Copy | None]) -> Copy | None:
+    """Return the first copy with the highest `serial`: a host that was down has missed the later writes."""
+    return max(filter(None, copies), key=lambda copy: copy.serial, default=None)
+
+
 def is_plain_name(value: object) -> bool:
     """Return whether a value from one host can be part of a path, a shell command or SQL on another."""
     return isinstance(value, str) and bool(re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}", value))
@@ -94,7 +139,8 @@ RAFT_REBUILD_STATE = StateFile("raft-rebuild.json")
 """JSON: `id` is the rebuild's start time, in UTC."""
 CONSENSUS_STATE = StateFile("consensus.json")
 """JSON: see `services/consensus_record.py`."""
-UPGRADE_STATE, IMPORT_STATE = StateFile("upgrade.json"), StateFile("import.json")
+UPGRADE_STATE = StateFile("upgrade.json")
+IMPORT_STATE = StateFile("import.json")
 """JSON: see `capabilities/migration/services/state.py`."""
 PAUSE_STATE = StateFile("pause", on_proxies=True)
 """Timestamped lines that the pause guard writes (`cluster/pooler_pause.py`)."""

@@ -10,7 +10,7 @@ from itertools import pairwise
 
 from kbpg.capabilities.backup.services.backup_state import BackupStateFact
 from kbpg.capabilities.history.reader import History
-from kbpg.cluster.records.applied import APPLIED_STATE, read_copies
+from kbpg.cluster.records.applied import APPLIED_STATE, newest_copy, read_copies
 from kbpg.cluster.records.snapshot import changed_keys
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
@@ -70,10 +70,7 @@ def _backups(facts: Facts, backup_state: BackupStateFact, names: list[str]) -> I
 
 
 def _applied_changes(context: Context, facts: Facts) -> Iterator[Event]:
-    copies = filter(None, read_copies(context, facts).values())
-    record = max(copies, key=lambda copy: copy.serial, default=None)
-    if record is None:
-        return
+    record = newest_copy(context, read_copies(context, facts))
     for previous, revision in pairwise(record.revisions):
         keys = changed_keys(previous.settings, revision.settings)
         text = f"{revision.origin.who} changed {', '.join(keys[:MAX_NAMED_KEYS])}"

@@ -10,7 +10,6 @@ from kbpg.capabilities.maintenance.state import (
     MaintenanceState,
     metrics_path,
     newest_state,
-    parse_state,
     write_state,
 )
 from kbpg.engine.context import Context
@@ -40,7 +39,7 @@ class RecordedWindow(Resource):
     def have(self, facts: Facts) -> Want:
         file = facts.get(self._state)
         has_metrics = facts.get(self._metrics) is not None
-        if state := parse_state(file):
+        if state := newest_state(self._context, facts, [facts.here]):
             return _describe(state.schedule, has_metrics=has_metrics)
         return {"window": "unreadable"} if file or has_metrics else ABSENT
 

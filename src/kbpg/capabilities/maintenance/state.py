@@ -6,15 +6,14 @@ from collections.abc import Iterable
 from datetime import datetime, timedelta
 from enum import StrEnum
 
-from pydantic import AwareDatetime, BaseModel, ValidationError
+from pydantic import AwareDatetime, BaseModel
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.transport.host import Writer
 from kbpg.inventory.maintenance import Maintenance, Task
-from kbpg.services.files import FileState
 from kbpg.services.layout import host_paths
-from kbpg.services.state_file import StateFile
+from kbpg.services.state_file import StateFile, newest_of
 
 MAINTENANCE_STATE = StateFile("maintenance.json")
 OVERRUN = timedelta(hours=1)
@@ -61,21 +60,17 @@ class MaintenanceState(BaseModel):
             deadline = schedule.next_window(now).end
         return cls(schedule=schedule, updated=now, deadline=deadline, last_run=last_run)
 
+    @property
+    def serial(self) -> float:
+        return self.updated.timestamp()
+
     def has_result(self, result: Result) -> bool:
         return self.last_run is not None and self.last_run.result is result
 
 
-def parse_state(file: FileState | None) -> MaintenanceState | None:
-    """Return None if the file is missing or damaged."""
-    try:
-        return MaintenanceState.model_validate_json(file.text) if file and file.text else None
-    except ValidationError:
-        return None
-
-
 def newest_state(context: Context, facts: Facts, hosts: Iterable[str]) -> MaintenanceState | None:
-    copies = [parse_state(facts.get_or_none(MAINTENANCE_STATE.fact(context), name)) for name in hosts]
-    return max(filter(None, copies), key=lambda state: state.updated, default=None)
+    parse = MaintenanceState.model_validate_json
+    return newest_of(MAINTENANCE_STATE.copies(context, facts, hosts, parse, skip_damaged=True).values())
 
 
 def write_state(context: Context, host: Writer, state: MaintenanceState) -> None:

@@ -23,7 +23,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.inventory.document import DocumentError, parse_yaml
 from kbpg.services.data_directory import parse_json_object
-from kbpg.services.state_file import StateFile
+from kbpg.services.state_file import StateFile, newest_of
 
 APPLIED_STATE = StateFile("applied.json")
 STATE_FORMAT = 1
@@ -189,8 +189,7 @@ def read_copies(context: Context, facts: Facts) -> dict[str, AppliedRecord | Non
 
 
 def newest_copy(context: Context, copies: Mapping[str, AppliedRecord | None]) -> AppliedRecord:
-    empty = AppliedRecord(cluster=context.inventory.cluster.name)
-    return max(filter(None, copies.values()), key=lambda each: each.serial, default=empty)
+    return newest_of(copies.values()) or AppliedRecord(cluster=context.inventory.cluster.name)
 
 
 def with_recorded_images(context: Context, facts: Facts) -> Context:

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Collection
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
 from kbpg.common.errors import Refused
 from kbpg.common.phases import Begins, Phase, RecordedProgress
-from kbpg.engine.facts import Facts, NotKnown
+from kbpg.engine.facts import Facts
 from kbpg.on_host.codec import from_json
-from kbpg.services.state_file import RESTORE_STATE, is_plain_name
+from kbpg.services.state_file import RESTORE_STATE, DamagedState, is_plain_name
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -77,23 +76,16 @@ class DamagedRestoreState(Refused):
     """A state file cannot be read, so a cutover may be half done. The hint is a shell command."""
 
 
-def cutovers_by_host(context: Context, facts: Facts, names: Iterable[str]) -> dict[str, Cutover | None]:
+def cutovers_by_host(context: Context, facts: Facts, names: Collection[str]) -> dict[str, Cutover | None]:
     """Return the recorded cutover, or None, for each of these db hosts that responds.
 
     Raises `DamagedRestoreState`.
     """
-    found = dict[str, Cutover | None]()
-    damaged = []
-    for name in names:
-        with suppress(NotKnown):
-            note = facts.get(RESTORE_STATE.fact(context), name)
-            try:
-                found[name] = _parse_cutover(note.text or "") if note else None
-            except (ValueError, RecursionError):
-                damaged.append(name)
-    if damaged:
-        raise _damaged_state_error(context, damaged, found)
-    return found
+    try:
+        return RESTORE_STATE.copies(context, facts, names, _parse_cutover)
+    except DamagedState as damaged:
+        intact = RESTORE_STATE.copies(context, facts, names, _parse_cutover, skip_damaged=True)
+        raise _damaged_state_error(context, damaged, intact) from None
 
 
 def _parse_cutover(text: str) -> Cutover:
@@ -104,7 +96,7 @@ def _parse_cutover(text: str) -> Cutover:
 
 
 def _damaged_state_error(
-    context: Context, damaged: list[str], intact: dict[str, Cutover | None]
+    context: Context, damaged: DamagedState, intact: dict[str, Cutover | None]
 ) -> DamagedRestoreState:
     def on_host(name: str, *argv: str) -> str:
         return context.ssh_command(name, shlex.join(argv))
@@ -113,16 +105,16 @@ def _damaged_state_error(
     if change := find_unfinished_restore(intact):
         source = next(name for name, each in intact.items() if each == change)
         advice = f"{source} records an unfinished restore: copy its file"
-        commands = [f"{on_host(source, 'cat', path)} | {on_host(name, 'tee', path)}" for name in damaged]
+        commands = [
+            f"{on_host(source, 'cat', path)} | {on_host(name, 'tee', path)}" for name in damaged.hosts
+        ]
     else:
         advice = (
             "no other db host records an unfinished restore: set the file aside; if kbpg status then shows "
             "that failover is paused, check that the primary has the data that you expect before you resume it"
         )
-        commands = [on_host(name, "mv", path, f"{path}.damaged") for name in damaged]
-    return DamagedRestoreState(
-        f"{', '.join(damaged)}: {path} is damaged", detail=[advice], hint=" && ".join(commands)
-    )
+        commands = [on_host(name, "mv", path, f"{path}.damaged") for name in damaged.hosts]
+    return DamagedRestoreState(damaged.message, detail=[advice], hint=" && ".join(commands))
 
 
 def find_unfinished_restore(noted: dict[str, Cutover | None]) -> Cutover | None:

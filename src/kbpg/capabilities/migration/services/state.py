@@ -6,14 +6,14 @@ import json
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, field, replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from kbpg.common.errors import Refused
 from kbpg.common.phases import Begins, Phase, RecordedProgress
 from kbpg.engine.context import Context, SiblingCluster
 from kbpg.on_host.migration import FENCED, UPGRADE
 from kbpg.services.sql_facts import RowsFact
-from kbpg.services.state_file import IMPORT_STATE, UPGRADE_STATE, StateFile, is_plain_name
+from kbpg.services.state_file import IMPORT_STATE, UPGRADE_STATE, StateFile, is_plain_name, newest_of
 
 if TYPE_CHECKING:
     from kbpg.engine.facts import Facts
@@ -197,17 +197,9 @@ class Import:
 State = TypeVar("State", bound=Upgrade | Import)
 
 
-def _newest(file: StateFile, parse: Callable[[Any], State], context: Context, facts: Facts) -> State | None:
-    states = []
-    for host in context.inventory.db:
-        if found := facts.get_or_none(file.fact(context), host.name):
-            try:
-                states.append(parse(json.loads(found.text or "")))
-            except (KeyError, TypeError, ValueError, RecursionError) as error:
-                raise Refused(
-                    f"{host.name}: {file.path(context)} is damaged", hint="copy it from another db host"
-                ) from error
-    return max(states, key=lambda each: each.serial, default=None)
+def _newest(file: StateFile, parse: Callable[[str], State], context: Context, facts: Facts) -> State | None:
+    names = [host.name for host in context.inventory.db]
+    return newest_of(file.copies(context, facts, names, parse).values())
 
 
 def _validate(names: Iterable[object], numbers: Iterable[object]) -> None:
@@ -215,7 +207,8 @@ def _validate(names: Iterable[object], numbers: Iterable[object]) -> None:
         raise ValueError("invalid name or number")
 
 
-def _parse_upgrade(found: Any) -> Upgrade:
+def _parse_upgrade(text: str) -> Upgrade:
+    found = json.loads(text)
     sides = {key: Side(**{**found[key], "hosts": tuple(found[key]["hosts"])}) for key in ("old", "new")}
     state = Upgrade(**{**found, **sides, "databases": tuple(found["databases"])})
     _validate([state.stamp], [state.serial, state.serving])
@@ -224,8 +217,8 @@ def _parse_upgrade(found: Any) -> Upgrade:
     return state
 
 
-def _parse_import(found: Any) -> Import:
-    state = Import(**found)
+def _parse_import(text: str) -> Import:
+    state = Import(**json.loads(text))
     _validate([state.stamp], [state.serial])
     return state
 
