@@ -21,6 +21,7 @@ nav:
       - applications.md
       - connecting.md
       - operations.md
+      - emergencies.md
       - incidents.md
       - support.md
       - advice.md

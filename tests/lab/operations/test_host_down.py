@@ -1,4 +1,4 @@
-"""Changes while a db host is down (docs/operations.md)."""
+"""Changes while a db host is down (docs/emergencies.md)."""
 
 import ssl
 

@@ -15,7 +15,7 @@ from kbpg.health.snapshot import Snapshot
 from kbpg.services.damaged_pages import Page, Relation, damaged_pages, page_validity
 from kbpg.services.layout import OWNER, PATRONI
 
-MANUAL = "docs/operations.md#checksum-failure"
+MANUAL = "docs/emergencies.md#checksum-failure"
 
 
 @dataclass(frozen=True)
