@@ -11,7 +11,7 @@ from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.cluster import cache_warming
 from kbpg.common.errors import HostError
-from kbpg.common.local import run_in_background
+from kbpg.common.parallel import run_in_background
 from kbpg.common.wait import Poll
 from kbpg.on_host.node import table_statistics
 from kbpg.on_host.node.adapter.node import Node

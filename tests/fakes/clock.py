@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 
+from kbpg.common.parallel import Task, run_in_background
+
 
 class Clock:
     """Replaces `time.monotonic`, `time.sleep` and `Thread.join` for callers in the `kbpg` package.
@@ -54,6 +56,12 @@ class Clock:
         self._blocked[thread] = woken
         woken.wait()
 
+    def run_in_background(self, *work: Any, **options: Any) -> Task[Any]:
+        """Like kbpg's function, but no time passes until the work has finished or is in `block`."""
+        task = run_in_background(*work, **options)
+        self.settle(task.thread)
+        return task
+
     def settle(self, thread: threading.Thread) -> None:
         """Wait until a thread has finished, or until it or one of its workers is in `block`."""
         while thread.is_alive() and not self._is_blocked(thread):
@@ -80,7 +88,7 @@ class Clock:
         """A thread that was started together with this one must not begin its work at a later time."""
         if threading.current_thread() is threading.main_thread():
             for other in list(self._parents):
-                if type(other) is type(thread) and self._parents[other] is self._parents[thread]:
+                if other.name == thread.name and self._parents[other] is self._parents[thread]:
                     self.settle(other)
 
     def _is_blocked(self, thread: threading.Thread) -> bool:

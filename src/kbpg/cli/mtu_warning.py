@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from kbpg.cli.console import Console, Line, Style
 from kbpg.common.errors import KbpgError
+from kbpg.common.parallel import call_later
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER
@@ -37,10 +38,7 @@ class MtuWarning:
         self._deadline = time.monotonic() + PROBE_TIMEOUT
         fact = PathMtuFact.from_host(context.inventory, host.name)
         self._probes.start_queries({host.name: host}, {host.name: [fact]})
-        timer = threading.Timer(PROBE_TIMEOUT, self.report)
-        timer.daemon = True
-        timer.start()
-        self._timers.append(timer)
+        self._timers.append(call_later(PROBE_TIMEOUT, self.report))
 
     def report(self) -> list[str]:
         """Wait for the probes, print the warning unless that has been done, and return its lines."""

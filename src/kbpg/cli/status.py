@@ -25,7 +25,7 @@ from kbpg.cli.session_setup import warning_printer
 from kbpg.cli.status_screen import format_status_screen, labelled_summary_lines, status_to_json
 from kbpg.cluster.assessment.verdict import ClusterVerdict
 from kbpg.common.errors import Exit, HostError, Unreachable, UsageError
-from kbpg.common.local import parallel_map
+from kbpg.common.parallel import parallel_map
 from kbpg.common.secret import mask_json_strings
 from kbpg.common.wait import periodically
 from kbpg.credentials.certificate_store import describe_insecure_mode

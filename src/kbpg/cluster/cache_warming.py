@@ -13,8 +13,9 @@ from functools import partial
 from typing import IO
 
 from kbpg.common.errors import HostError
-from kbpg.common.local import load_host_script, parallel_map
+from kbpg.common.local import load_host_script
 from kbpg.common.meter import Meter, format_bytes
+from kbpg.common.parallel import parallel_map
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport import sql
 from kbpg.engine.transport.host import Writer

@@ -19,7 +19,8 @@ from kbpg.cluster.pool_freeze import PoolFreeze
 from kbpg.cluster.process_pause import RESUME_TIMEOUT, ProcessPause
 from kbpg.cluster.workflow import OpeningSession, UnfinishedWork
 from kbpg.common.errors import HostError, KbpgError, NotConverged
-from kbpg.common.local import detached_script, load_host_script, parallel_map, run_in_background
+from kbpg.common.local import detached_script, load_host_script
+from kbpg.common.parallel import parallel_map, run_in_background
 from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
@@ -397,7 +398,7 @@ class PoolerPause:
         )
         self.transaction_timeout = transaction_timeout(runtime.context, sum(connections))
         self._progress.begin(PausePhase.START_GUARDS)
-        threading.Thread(target=self._send_heartbeats, name="beat", daemon=True).start()
+        run_in_background(self._send_heartbeats, unattended=True)
         try:
             self._run_per_proxy_in_parallel(self._prepare_pause)
         except BaseException:

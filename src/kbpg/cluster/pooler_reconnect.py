@@ -17,7 +17,7 @@ from kbpg.cluster.login_burst import await_end_of_login_burst
 from kbpg.cluster.pooler_pause import TRANSACTION_TIMEOUT, PgBouncerControl
 from kbpg.cluster.process_pause import CONSOLE_POLL_INTERVAL, await_no_server_login
 from kbpg.common.errors import HostError
-from kbpg.common.local import parallel_map
+from kbpg.common.parallel import parallel_map
 from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
 from kbpg.engine.transport.host import Writer

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from kbpg.cluster.pool_freeze import PoolFreeze
 from kbpg.common.errors import KbpgError
-from kbpg.common.local import run_in_background
+from kbpg.common.parallel import run_in_background
 from kbpg.common.wait import Poll
 from kbpg.engine.transport import sql
 from kbpg.services.pgbouncer import ProcessConsole

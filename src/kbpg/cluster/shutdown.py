@@ -9,8 +9,8 @@ from contextlib import suppress
 
 from kbpg.cluster.pooler_pause import PAUSE_EXTENSION, PoolerPause, pause_time_limit
 from kbpg.common.errors import HostError, Refused
-from kbpg.common.local import run_in_background
 from kbpg.common.meter import format_estimate
+from kbpg.common.parallel import run_in_background
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport import sql

@@ -7,7 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from kbpg.common.errors import Refused
-from kbpg.common.local import load_host_script, parallel_map
+from kbpg.common.local import load_host_script
+from kbpg.common.parallel import parallel_map
 from kbpg.engine.facts import ShellFact
 from kbpg.engine.model import Runtime, StartFailed
 from kbpg.engine.transport.host import Output

@@ -36,6 +36,7 @@ from kbpg.cluster.shutdown import (
     try_checkpoint,
 )
 from kbpg.common.errors import HostError, KbpgError, LockLost, NotConverged, Refused
+from kbpg.common.parallel import Task, join_tasks, run_in_background
 from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
@@ -83,11 +84,11 @@ class ProxyWriteProbe:
     def wait_for_writes(self, proxies: Sequence[str], ends: float) -> list[str]:
         """Return the proxies through which no write has succeeded by `ends` (monotonic)."""
         found = {name: threading.Event() for name in proxies}
-        threads = [
-            _start_thread(self._probe_until_deadline, name, event, ends) for name, event in found.items()
+        probes = [
+            run_in_background(self._probe_until_deadline, name, event, ends, unattended=True)
+            for name, event in found.items()
         ]
-        for thread in threads:
-            thread.join()
+        join_tasks(probes)
         return [name for name, event in found.items() if not event.is_set()]
 
     def describe_failure(self, name: str) -> str:
@@ -96,12 +97,12 @@ class ProxyWriteProbe:
 
     def _probe_until_deadline(self, name: str, found: threading.Event, ends: float) -> None:
         """An attempt may be stuck on the old primary, so the next one does not wait for its timeout."""
-        tries: list[threading.Thread] = []
+        tries: list[Task[None]] = []
         while not (found.is_set() or self.stop.is_set()) and time.monotonic() < ends:
-            tries = [thread for thread in tries if thread.is_alive()]
+            tries = [each for each in tries if not each.done()]
             if len(tries) < MAX_CONCURRENT_PROBES:
-                tries.append(_start_thread(self._attempt_write, name, found))
-                tries[-1].join(PROBE_PATIENCE)
+                tries.append(run_in_background(self._attempt_write, name, found, unattended=True))
+                join_tasks([tries[-1]], PROBE_PATIENCE)
             found.wait(PROBE_INTERVAL)
 
     def _attempt_write(self, name: str, found: threading.Event) -> None:
@@ -135,12 +136,6 @@ def resume_when_writable(
 
     probe = ProxyWriteProbe(runtime, primary, resume, synchronous=synchronous)
     return {name: probe.describe_failure(name) for name in probe.wait_for_writes(list(clients.each), ends)}
-
-
-def _start_thread(work: Callable[..., None], *args: object) -> threading.Thread:
-    thread = threading.Thread(target=work, args=args, daemon=True)
-    thread.start()
-    return thread
 
 
 @contextmanager
@@ -188,7 +183,7 @@ def await_first_promoted(
             over.wait(PROBE_INTERVAL)
 
     for name in names:
-        _start_thread(poll_for_promotion, name)
+        run_in_background(poll_for_promotion, name, unattended=True)
     while not (over.is_set() or stop.is_set()) and time.monotonic() < ends():
         over.wait(PROBE_INTERVAL)
     over.set()
@@ -353,7 +348,9 @@ def _switch_over_while_paused(
     refusals: list[HostError] = []
     silences: list[HostError] = []
     asked = time.monotonic() - clients.since
-    _start_thread(_request_switchover, runtime, leaving, candidate, refusals, silences, stop)
+    run_in_background(
+        _request_switchover, runtime, leaving, candidate, refusals, silences, stop, unattended=True
+    )
     others = [
         name for name in runtime.context.topology.promotable if name != leaving and name in runtime.hosts
     ]
@@ -424,7 +421,7 @@ def wake_patroni_while_paused(
                 wake_patroni(runtime.context, runtime.hosts[name])
 
     for name in names:
-        _start_thread(wake_repeatedly, name)
+        run_in_background(wake_repeatedly, name, unattended=True)
 
 
 def _request_switchover(

@@ -1,4 +1,4 @@
-"""Utilities for the controller: text decoding, the local user, atomic file writes, locks and threads."""
+"""Utilities for the controller: text decoding, the local user, atomic file writes and locks."""
 
 from __future__ import annotations
 
@@ -10,14 +10,8 @@ import getpass
 import os
 import re
 import shlex
-import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from collections.abc import Iterator
 from pathlib import Path
-from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
-
-from kbpg.common.prompts import Prompter
 
 # --- Decoding text files ---
 
@@ -260,128 +254,3 @@ def load_host_script(name: str) -> str:
 def detached_script(script: str, name: str, *arguments: object) -> list[str]:
     """Return the command for a script that outlives the SSH session and any signal sent to its processes."""
     return ["setsid", "--wait", "sh", "-c", script, name, *map(str, arguments)]
-
-
-# --- Parallel execution ---
-
-
-T = TypeVar("T")
-Item = TypeVar("Item")
-
-
-def parallel_map(work: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
-    """Run `work` for all items in parallel and return the results in order.
-
-    Waits for all of them, then raises the exception of the first item that failed, if any.
-    """
-    given = list(items)
-    with ThreadPoolExecutor(max(1, len(given))) as pool:
-        return list(pool.map(work, given))
-
-
-def run_in_background(work: Callable[..., T], *arguments: object) -> Future[T]:
-    """Run `work` in a daemon thread, which does not delay the exit of the process."""
-    future: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(work(*arguments))
-        except BaseException as error:  # noqa: BLE001 (raised again by Future.result)
-            future.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return future
-
-
-YesNoPrompt = Callable[[str], bool]
-"""Asks the user a yes/no question; the argument is the full prompt."""
-Job = Callable[[YesNoPrompt | None], T]
-"""Receives a prompt function or None; an `Asking` if it may also prompt for secrets."""
-# Python joins the threads of `parallel_map` at exit, however long a dead host takes, and a prompt in one of them
-# ignores Ctrl-C, which only the main thread receives. So in `run_parallel_jobs` the caller's thread does the
-# waiting and prompting, and the workers are never joined.
-_CallbackQueue = SimpleQueue[Callable[[], object]]
-_INTERRUPT_CHECK_INTERVAL = 0.2
-"""Seconds between the calling thread's checks for Ctrl-C. A signal wakes a waiting thread, but not one that is about
-to wait: while it yields the GIL to the threads it just started, the signal is recorded without waking it."""
-
-
-def run_parallel_jobs(
-    jobs: Mapping[str, Job[T]],
-    *,
-    ask: YesNoPrompt | None = None,
-    undo: Callable[[T], object],
-) -> dict[str, T]:
-    """Run each job in its own thread and return the results in the same order.
-
-    `ask` is called in the caller's thread, for one job at a time. An interruption of the caller or an exception from
-    `ask` is raised immediately; an exception from a job is raised once all have finished. In both cases pending
-    prompts are answered with no, and `undo` is called with every result, including those that arrive later.
-    """
-    turns: _CallbackQueue = SimpleQueue()
-    questions = _PromptRelay(turns) if ask else None
-    put = questions.wrap_prompt(ask) if questions and ask else None
-    results: dict[str, Future[T]] = {name: Future() for name in jobs}
-    try:
-        for name, job in jobs.items():
-            work = (job, put, results[name], turns)
-            threading.Thread(target=_run_job, args=work, name=name, daemon=True).start()
-        while not all(result.done() for result in results.values()):
-            try:
-                turn = turns.get(timeout=_INTERRUPT_CHECK_INTERVAL)
-            except Empty:
-                continue
-            turn()
-        return {name: result.result() for name, result in results.items()}
-    except BaseException:
-        if questions:
-            questions.cancel_all()
-        for result in results.values():
-            result.add_done_callback(lambda done: None if done.exception() else undo(done.result()))
-        raise
-
-
-def _run_job(job: Job[T], ask: YesNoPrompt | None, result: Future[T], turns: _CallbackQueue) -> None:
-    try:
-        result.set_result(job(ask))
-    except BaseException as error:  # noqa: BLE001 (raised again in the caller's thread)
-        result.set_exception(error)
-    turns.put(lambda: None)
-
-
-class _PromptRelay:
-    """Relays prompts from worker threads to the calling thread."""
-
-    def __init__(self, turns: _CallbackQueue) -> None:
-        self._turns = turns
-        self._open: list[Future[Any]] = []
-        self._given_up = threading.Event()
-
-    def wrap_prompt(self, ask: YesNoPrompt) -> YesNoPrompt:
-        """Return a version of `ask` that can be called from any thread."""
-        if isinstance(ask, Prompter):
-            secret = ask.secret
-            return Prompter(
-                lambda question: bool(self._relay_prompt(ask.yes, question)),
-                lambda question: self._relay_prompt(secret, question),
-            )
-        return lambda question: bool(self._relay_prompt(ask, question))
-
-    def _relay_prompt(self, ask: Callable[[str], T], question: str) -> T | None:
-        """Queue a prompt and return its answer, or None if it was cancelled."""
-        answer: Future[T] = Future()
-        self._open.append(answer)
-        # Must follow the append: `cancel_all` sets the event first, so at least one side sees the other
-        if self._given_up.is_set():
-            return None
-        self._turns.put(lambda: answer.set_result(ask(question)))
-        try:
-            return answer.result()
-        except CancelledError:
-            return None
-
-    def cancel_all(self) -> None:
-        """Answer all pending and future prompts with no."""
-        self._given_up.set()
-        for answer in self._open:
-            answer.cancel()

@@ -15,6 +15,9 @@ SUDO_PASSWORD_VARIABLE = "KBPG_SUDO_PASSWORD"  # noqa: S105 (a name, not a passw
 IDENTITY_VARIABLE = "KBPG_AGE_IDENTITY"
 """Environment variable with the private key that decrypts the credentials, or with the path of its file."""
 
+YesNoPrompt = Callable[[str], bool]
+"""Asks the user a yes/no question; the argument is the full prompt."""
+
 unlocked_keys: dict[Secret, Secret] = {}
 """The private keys whose passphrase was entered, by the content of their file."""
 running_spinners: set[Callable[[], None]] = set()

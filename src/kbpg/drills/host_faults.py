@@ -5,7 +5,8 @@ from __future__ import annotations
 import secrets
 
 from kbpg.common.errors import KbpgError, NotConverged, UsageError
-from kbpg.common.local import load_host_script, parallel_map
+from kbpg.common.local import load_host_script
+from kbpg.common.parallel import parallel_map
 from kbpg.common.wait import Poll
 from kbpg.drills.lab.docker import PREFIX
 from kbpg.drills.observer import DrillCluster

@@ -18,6 +18,7 @@ from kbpg.cluster.assessment.verdict import assess
 from kbpg.cluster.node_progress import NodeProgress
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.common.errors import HostError, NotConverged
+from kbpg.common.parallel import Task, join_tasks, run_in_background
 from kbpg.common.wait import Poll
 from kbpg.drills.workload import Workload, connect_as_application
 from kbpg.engine.context import Context
@@ -137,22 +138,17 @@ class Observer:
         self.looks: list[NodeSample] = []
         self._latest: dict[str, NodeSample] = {}
         self._ends = threading.Event()
-        self._threads = [
-            threading.Thread(
-                target=self._poll_node_until_stopped, args=(name,), name=f"observer {name}", daemon=True
-            )
-            for name in context.db_names
-        ]
+        self._pollers: list[Task[None]] = []
 
     def __enter__(self) -> Observer:
-        for thread in self._threads:
-            thread.start()
+        for name in self._context.db_names:
+            self._pollers.append(run_in_background(self._poll_node_until_stopped, name, unattended=True))
         return self
 
     def __exit__(self, *exc: object) -> None:
         self._ends.set()
-        for thread in self._threads:
-            thread.join(timeout=10.0)
+        for poller in self._pollers:
+            join_tasks([poller], timeout=10.0)
 
     @property
     def current_primary(self) -> str:

@@ -18,6 +18,7 @@ from typing import Any
 import psycopg
 
 from kbpg.common.errors import HostError, NotConverged
+from kbpg.common.parallel import Task, join_tasks, run_in_background
 from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
 from kbpg.inventory.client_timeouts import FAST_DETECTION_OPTIONS
@@ -99,11 +100,11 @@ INSERT_SQL = (
 LAST_ROW_SQL = f"select max(n) from public.{TABLE} where client = %s"  # noqa: S608
 
 
-class Client(threading.Thread):
+class Client:
     """A client that writes or reads numbered rows until `request_stop`, and records each attempt.
 
     `clock` returns the seconds since the drill began, and `pause` is the seconds between attempts. With `pairs`,
-    each transaction writes two rows in two statements. Only this thread appends to `attempts`; others may read it.
+    each transaction writes two rows in two statements. Only `run` appends to `attempts`; others may read it.
     """
 
     def __init__(
@@ -116,7 +117,7 @@ class Client(threading.Thread):
         pause: float,
         pairs: bool = False,
     ) -> None:
-        super().__init__(name=f"{access} client {number}", daemon=True)
+        self.name = f"{access} client {number}"
         self.number, self.access, self.attempts = number, access, list[Attempt]()
         self.last_success = float("-inf")
         self._connect, self._clock, self._pause, self._rows = connect, clock, pause, 2 if pairs else 1
@@ -360,6 +361,7 @@ class Workload:
             (AccessPath.READS, crowd.reads, ports.replicas),
         )
         self.clients: list[Client] = []
+        self._running: dict[Client, Task[None]] = {}
         for access, count, port in ways:
             for index in range(count):
                 connect = partial(connect_through_proxies, context, port, index)
@@ -367,10 +369,13 @@ class Workload:
 
     def start(self) -> None:
         for client in self.clients:
-            client.start()
+            self._start_client(client)
 
     def start_extra_client(self, access: AccessPath, connect: Connect, pause: float) -> None:
-        self._add_client(access, connect, pause).start()
+        self._start_client(self._add_client(access, connect, pause))
+
+    def _start_client(self, client: Client) -> None:
+        self._running[client] = run_in_background(client.run, unattended=True)
 
     def _add_client(
         self, access: AccessPath, connect: Connect, pause: float, *, pairs: bool = False
@@ -396,16 +401,13 @@ class Workload:
 
     def stop(self) -> None:
         """Stop all clients; those still waiting for a reply are disconnected."""
-        started = [client for client in self.clients if client.ident is not None]
-        for client in started:
+        for client in self._running:
             client.request_stop()
-        ends = time.monotonic() + STOP_TIMEOUT
-        for client in started:
-            client.join(max(0.0, ends - time.monotonic()))
-        for client in started:
-            if client.is_alive():
+        join_tasks(self._running.values(), STOP_TIMEOUT)
+        for client, task in self._running.items():
+            if not task.done():
                 client.abort_connection()
-                client.join(STOP_TIMEOUT)
+                join_tasks([task], STOP_TIMEOUT)
 
     def attempts(self, *accesses: AccessPath) -> list[Attempt]:
         """Return the attempts so far of the clients on these access paths."""

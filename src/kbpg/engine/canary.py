@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
 from kbpg.common.errors import HostError, WriteOutage
-from kbpg.common.local import parallel_map
+from kbpg.common.parallel import Task, join_tasks, parallel_map, run_in_background
 from kbpg.common.wait import Poll
 from kbpg.credentials.scram import is_verifier
 from kbpg.engine.compare import Comparison
@@ -127,9 +127,10 @@ class WriteCanary:
         self._begun = True
         candidates = self._candidate_routes()
         found: list[Route] = []
-        ends = time.monotonic() + FIRST_WRITE_TIMEOUT
-        for thread in [_start_thread(self._find_writable_route, ways, found) for ways in candidates]:
-            thread.join(max(0.0, ends - time.monotonic()))
+        searches = [
+            run_in_background(self._find_writable_route, ways, found, unattended=True) for ways in candidates
+        ]
+        join_tasks(searches, FIRST_WRITE_TIMEOUT)
         direct = {way.proxy.name for way in found if not way.pooled}
         pooled = {way.proxy.name for way in found if way.pooled}
         # With a password that only PgBouncer still accepts, writes end at its next reconnect, whatever is changed
@@ -139,7 +140,7 @@ class WriteCanary:
             way for way in found if way.proxy.name in direct & pooled and way.login.user not in rejected
         )
         for way in self.ways:
-            _start_thread(self._write_periodically, way)
+            run_in_background(self._write_periodically, way, unattended=True)
 
     def stop(self) -> None:
         self._over.set()
@@ -248,17 +249,11 @@ class WriteCanary:
 
     def _write_periodically(self, way: Route) -> None:
         """Start a write every `WRITE_INTERVAL`, without waiting for earlier ones."""
-        tries: list[threading.Thread] = []
+        tries: list[Task[bool]] = []
         while not self._over.wait(WRITE_INTERVAL):
-            tries = [each for each in tries if each.is_alive()]
+            tries = [each for each in tries if not each.done()]
             if len(tries) < MAX_CONCURRENT_WRITES:
-                tries.append(_start_thread(way.try_test_write))
-
-
-def _start_thread(work: Callable[..., object], *args: object) -> threading.Thread:
-    thread = threading.Thread(target=work, args=args, name="canary", daemon=True)
-    thread.start()
-    return thread
+                tries.append(run_in_background(way.try_test_write, unattended=True))
 
 
 # --- Rollback ---

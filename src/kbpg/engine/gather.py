@@ -6,12 +6,12 @@ import http.client
 import json
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future
 from functools import partial
 from typing import Any
 
 from kbpg.common.errors import HostError
-from kbpg.common.local import parallel_map
+from kbpg.common.parallel import awaited_pool, parallel_map
 from kbpg.engine.context import Context
 from kbpg.engine.facts import (
     CallFact,
@@ -80,7 +80,7 @@ def _gather_on_host(name: str, reader: Reader, knowledge: FactStore, facts: Sequ
     """Start all queries at once, except that a conditional one waits for the fact that decides it."""
     always = {fact.key: fact for fact in facts if not (isinstance(fact, SqlFact) and fact.only_if)}
     needed: dict[str, Fact[object]] = {}
-    with ThreadPoolExecutor(MAX_WORKERS) as pool:
+    with awaited_pool(MAX_WORKERS) as pool:
         started = _start_queries(pool, reader, always.values())
         for fact in facts:
             if isinstance(fact, SqlFact) and fact.only_if and fact.key not in always:

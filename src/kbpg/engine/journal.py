@@ -19,7 +19,6 @@ import stat
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
@@ -31,6 +30,7 @@ import yaml
 
 from kbpg.common.errors import KbpgError
 from kbpg.common.local import current_username, is_locked
+from kbpg.common.parallel import awaited_pool
 from kbpg.common.secret import MASK, Secret, mask_sql_passwords
 from kbpg.common.version import kbpg_version
 from kbpg.credentials.model import all_secrets
@@ -636,7 +636,7 @@ def tee(chunks: Iterable[bytes], consumers: Sequence[Consumer]) -> None:
         finally:
             pipe.is_reader_closed = True
 
-    with ThreadPoolExecutor(max(1, len(consumers))) as pool:
+    with awaited_pool(len(consumers)) as pool:
         running = [pool.submit(consume, *pair) for pair in zip(consumers, pipes, strict=True)]
         try:
             for chunk in chunks:

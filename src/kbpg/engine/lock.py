@@ -23,7 +23,8 @@ from pathlib import PurePath
 from typing import Protocol
 
 from kbpg.common.errors import ConnectionLost, HostError, KbpgError, LockHeld, LockLost, Refused
-from kbpg.common.local import load_host_script, parallel_map
+from kbpg.common.local import load_host_script
+from kbpg.common.parallel import parallel_map
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.transport.host import BackgroundProcess, Reader
 from kbpg.engine.transport.settings import HeldLock

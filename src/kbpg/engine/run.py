@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from kbpg.common.errors import HostError, KbpgError, NotConverged, WriteOutage
-from kbpg.common.local import parallel_map
+from kbpg.common.parallel import parallel_map
 from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.engine.canary import RecordedChange, RollbackLog, RollbackResult, WriteCanary
 from kbpg.engine.compare import Comparison, NullListener, ProgressListener, Report, ResourceOutcome, compare

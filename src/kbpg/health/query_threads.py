@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
+from kbpg.common.parallel import join_tasks, run_in_background
 from kbpg.engine.facts import (
     Fact,
     Facts,
@@ -33,7 +34,7 @@ class QueryBatch:
     """Queries in progress."""
 
     def __init__(self) -> None:
-        self._jobs: list[_QueryThread] = []
+        self._jobs: list[_QueryJob] = []
         self._logins = threading.Semaphore(MAX_DATABASE_LOGINS)
 
     def start_queries(self, readers: Mapping[str, Reader], wanted: FactsByHost) -> None:
@@ -43,8 +44,7 @@ class QueryBatch:
             for group in sorted(groups, key=lambda group: bool(_deciding_keys(group))):
                 keys = _deciding_keys(group)
                 deciding = [job for job in self._jobs if job.host == name and keys & job.fact_keys]
-                job = _QueryThread(readers, name, group, deciding, self._logins if keys else nullcontext())
-                job.start()
+                job = _QueryJob(readers, name, group, deciding, self._logins if keys else nullcontext())
                 self._jobs.append(job)
 
     def collect_results(
@@ -57,7 +57,7 @@ class QueryBatch:
         knowledge = FactStore()
         for job in self._jobs:
             if only is None or (job.host in only and only[job.host].key in job.fact_keys):
-                job.join(max(0.0, ends - time.monotonic()))
+                join_tasks([job.task], ends - time.monotonic())
                 knowledge.put(job.host, job.get_results(deadline))
         return knowledge
 
@@ -69,17 +69,19 @@ class QueryBatch:
         return [fact for job in self._jobs if job.host == host for fact in job.facts]
 
     def is_running(self, host: str, fact: Fact[object]) -> bool:
-        return any(job.host == host and fact.key in job.fact_keys and job.is_alive() for job in self._jobs)
+        return any(
+            job.host == host and fact.key in job.fact_keys and not job.task.done() for job in self._jobs
+        )
 
     def answer_times(self, host: str) -> list[float]:
         """Return when the host's queries ended (`time.monotonic`), except those that timed out."""
         return [job.answered_at for job in self._jobs if job.host == host and job.answered_at is not None]
 
 
-class _QueryThread(threading.Thread):
-    """A thread that runs a group of queries on one host. Its results are private until it finishes.
+class _QueryJob:
+    """A group of queries that runs on one host. Its results are private until it finishes.
 
-    It waits for the `deciding` threads, whose results may make its queries unnecessary, and then for `slot`.
+    It waits for the `deciding` jobs, whose results may make its queries unnecessary, and then for `slot`.
     """
 
     def __init__(
@@ -87,38 +89,33 @@ class _QueryThread(threading.Thread):
         readers: Mapping[str, Reader],
         host: str,
         facts: Sequence[Fact[object]],
-        deciding: Sequence[_QueryThread],
+        deciding: Sequence[_QueryJob],
         slot: AbstractContextManager[object],
     ) -> None:
-        super().__init__(daemon=True)
-        self.host, self._slot = host, slot
-        self._readers = {name: reader for name, reader in readers.items() if name == host}
-        self.facts, self._knowledge, self._done = facts, FactStore(), False
-        self.fact_keys, self._deciding = {fact.key for fact in facts}, deciding
-        self._error: BaseException | None = None
+        self.host = host
+        self.facts = facts
+        self.fact_keys = {fact.key for fact in facts}
         self.answered_at: float | None = None
+        self._readers = {name: reader for name, reader in readers.items() if name == host}
+        self.task = run_in_background(self._query, deciding, slot)
 
-    def run(self) -> None:
-        try:
-            for other in self._deciding:
-                other.join(DECISION_TIMEOUT)
-                self._knowledge.put(self.host, other.get_results(DECISION_TIMEOUT))
-            with self._slot:
-                gather(self._readers, self._knowledge, {self.host: self.facts})
-            results = Facts(self._knowledge, self.host)
-            if not all(isinstance(results.get_error(fact, self.host), NoAnswer) for fact in self.facts):
-                self.answered_at = time.monotonic()
-            self._done = True
-        except BaseException as error:  # noqa: BLE001 - re-raised when the results are collected
-            self._error = error
+    def _query(self, deciding: Sequence[_QueryJob], slot: AbstractContextManager[object]) -> Facts:
+        knowledge = FactStore()
+        for other in deciding:
+            join_tasks([other.task], DECISION_TIMEOUT)
+            knowledge.put(self.host, other.get_results(DECISION_TIMEOUT))
+        with slot:
+            gather(self._readers, knowledge, {self.host: self.facts})
+        results = Facts(knowledge, self.host)
+        if not all(isinstance(results.get_error(fact, self.host), NoAnswer) for fact in self.facts):
+            self.answered_at = time.monotonic()
+        return results
 
     def get_results(self, deadline: float) -> dict[str, object]:
         """Return the results, or `FactTimeout` for each if the job is unfinished. Re-raises the job's exception."""
-        if self._error:
-            raise self._error
-        if not self._done:
+        if not self.task.done():
             return {fact.key: FactTimeout(f"no response within {deadline:g} s") for fact in self.facts}
-        seen = Facts(self._knowledge, self.host)
+        seen = self.task.result()
         return {
             fact.key: result_or_error(seen, fact) for fact in self.facts if seen.was_queried(fact, self.host)
         }

@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 
 from kbpg.common.errors import HostError, NotConverged
-from kbpg.common.local import parallel_map
+from kbpg.common.parallel import parallel_map
 from kbpg.common.wait import Poll
 from kbpg.credentials import certificates
 from kbpg.credentials.ca_replacement import load_new_ca

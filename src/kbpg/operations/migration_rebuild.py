@@ -10,7 +10,8 @@ from dataclasses import replace
 
 from kbpg.cluster.consensus_members import read_consensus
 from kbpg.common.errors import Refused
-from kbpg.common.local import format_kbpg_command, parallel_map
+from kbpg.common.local import format_kbpg_command
+from kbpg.common.parallel import parallel_map
 from kbpg.engine.model import Runtime
 from kbpg.inventory.model import ConsensusName
 from kbpg.operations.consensus import store_operations

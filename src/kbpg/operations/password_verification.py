@@ -10,14 +10,14 @@ import http.client
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
-from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
+from concurrent.futures import FIRST_COMPLETED, wait
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from kbpg.cluster.patroni_change import UNAUTHORIZED
 from kbpg.common.errors import HostError, NotConverged
-from kbpg.common.local import run_in_background
+from kbpg.common.parallel import parallel_map, run_in_background
 from kbpg.common.secret import Secret
 from kbpg.common.wait import Poll
 from kbpg.credentials.model import PASSWORDS, Credentials, role_password_name
@@ -83,16 +83,16 @@ def verify_passwords(runtimes: Sequence[Runtime], names: Collection[str]) -> lis
         for endpoint in _endpoints_for_password(runtime, name)
         if endpoint.host in runtime.context.scope
     ]
-    with ThreadPoolExecutor(WORKERS) as pool:
-        tried = pool.map(
-            lambda endpoint: _check_endpoint(endpoint, new[endpoint.name], old[endpoint.name], deadline),
-            endpoints,
-        )
-        wrong = [
-            f"{endpoint.host}: {endpoint.service}: {why}"
-            for endpoint, why in zip(endpoints, tried, strict=True)
-            if why
-        ]
+    tried = parallel_map(
+        lambda endpoint: _check_endpoint(endpoint, new[endpoint.name], old[endpoint.name], deadline),
+        endpoints,
+        limit=WORKERS,
+    )
+    wrong = [
+        f"{endpoint.host}: {endpoint.service}: {why}"
+        for endpoint, why in zip(endpoints, tried, strict=True)
+        if why
+    ]
     if wrong:
         raise NotConverged("could not verify the new passwords", detail=wrong)
     counts = {name: sum(endpoint.name == name for endpoint in endpoints) for name in names}

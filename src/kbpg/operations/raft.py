@@ -20,7 +20,7 @@ from kbpg.cluster.patroni_change import request_patroni_change
 from kbpg.cluster.replicas import ReplicaInspector, why_not_stop_patroni
 from kbpg.cluster.workflow import OpeningSession, UnfinishedWork
 from kbpg.common.errors import HostError, NotConverged, Refused
-from kbpg.common.local import parallel_map
+from kbpg.common.parallel import parallel_map
 from kbpg.common.phases import Begins, Phase, RecordedProgress
 from kbpg.common.wait import Poll
 from kbpg.engine.context import Context

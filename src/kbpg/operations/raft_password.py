@@ -43,7 +43,8 @@ from kbpg.cluster.switchover import (
     wake_patroni_while_paused,
 )
 from kbpg.common.errors import HostError, NotConverged, Refused
-from kbpg.common.local import detached_script, parallel_map
+from kbpg.common.local import detached_script
+from kbpg.common.parallel import parallel_map
 from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.common.wait import Poll
 from kbpg.credentials.rotation import RESUME_COMMAND

@@ -16,7 +16,8 @@ from typing import Any
 
 from kbpg.cluster.replicas import RoomFact
 from kbpg.common.errors import HostError, KbpgError, Refused
-from kbpg.common.local import load_host_script, parallel_map
+from kbpg.common.local import load_host_script
+from kbpg.common.parallel import parallel_map
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown, merge_facts
 from kbpg.engine.model import Runtime

@@ -10,8 +10,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from kbpg.common.errors import HostError
-from kbpg.common.local import load_host_script, run_in_background
+from kbpg.common.local import load_host_script
 from kbpg.common.meter import REPORT_INTERVAL, StallTimer, format_bytes, format_estimate
+from kbpg.common.parallel import run_in_background
 from kbpg.engine.facts import ShellFact
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Output

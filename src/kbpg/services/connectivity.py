@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
-from kbpg.common.local import parallel_map
+from kbpg.common.parallel import parallel_map
 from kbpg.engine.facts import CallFact, Facts, ShellFact
 from kbpg.engine.transport.host import Output, Reader
 from kbpg.inventory.hosts import Host

@@ -10,12 +10,12 @@ import re
 import ssl
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import Any
 
+from kbpg.common.parallel import parallel_map
 from kbpg.common.secret import Secret
 from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
@@ -224,8 +224,7 @@ class EtcdFact(MemberFact):
     def _probe_partners(self, reader: Reader, partners: Sequence[str]) -> dict[str, bool]:
         timeout = PEER_TIMEOUT if self.settling is None else DISPLAY_PEER_TIMEOUT
         reaches = partial(reaches_peer, reader, max(timeout, reader.min_timeout))
-        with ThreadPoolExecutor(len(partners) or 1) as pool:
-            return dict(zip(partners, pool.map(reaches, partners), strict=True))
+        return dict(zip(partners, parallel_map(reaches, partners), strict=True))
 
 
 @dataclass(frozen=True)

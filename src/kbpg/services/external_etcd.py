@@ -6,13 +6,14 @@ import base64
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, as_completed, wait
+from concurrent.futures import Future, as_completed, wait
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
 
 from kbpg.common.errors import Refused
+from kbpg.common.parallel import run_in_background
 from kbpg.common.secret import Secret
 from kbpg.credentials.model import ETCD_PASSWORD
 from kbpg.engine.context import Context
@@ -213,9 +214,9 @@ class ExternalEtcdFact(MemberFact):
 
     def fetch(self, reader: Reader) -> ExternalEtcdView:
         timeout, endpoints = TIMEOUT if self.settling is None else DISPLAY_TIMEOUT, self.settings.members
-        pool = ThreadPoolExecutor(len(endpoints))
-        asked = {each.address: pool.submit(self._read_keys, reader, each, timeout) for each in endpoints}
-        pool.shutdown(wait=False)
+        asked = {
+            each.address: run_in_background(self._read_keys, reader, each, timeout) for each in endpoints
+        }
         finished = _wait_for_responses(list(asked.values()), timeout)
         results: dict[str, tuple[str, ExternalEtcdView] | str] = {}
         for address, future in asked.items():

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kbpg.common.errors import HostError
-from kbpg.common.local import parallel_map
+from kbpg.common.parallel import parallel_map
 from kbpg.engine.facts import CallFact, ConnectTimeout, NotKnown
 from kbpg.engine.transport import sql
 from kbpg.engine.transport.host import journaled_change

@@ -95,7 +95,7 @@ class SwitchoverSimulation(Simulation):
 @pytest.fixture
 def cluster(monkeypatch):
     # Threads that outlive a simulated kill must neither send heartbeats nor deliver a PAUSE later
-    def run_at_once(*work):
+    def run_at_once(*work, unattended=False):
         with ThreadPoolExecutor(1) as pool:
             return pool.submit(*work)
 

@@ -12,6 +12,7 @@ import psycopg
 import pytest
 from tests.fakes.waiting import HANG_TIMEOUT, until
 
+from kbpg.common.parallel import run_in_background
 from kbpg.drills.workload import SYNC_WAIT_CANCELLED_WARNING, AccessPath, AttemptOutcome, Client, Workload
 
 Answer = Callable[["Server", str], None]
@@ -47,11 +48,10 @@ def tried(answer: Answer, *, pairs: bool = False, access: AccessPath = AccessPat
         yield cast("psycopg.Connection[Any]", server)
 
     client = Client(1, access, connect, time.monotonic, pause=0.001, pairs=pairs)
-    client.start()
+    running = run_in_background(client.run)
     until(lambda: bool(client.attempts), "the attempts")
     client.request_stop()
-    client.join(HANG_TIMEOUT)
-    assert not client.is_alive()
+    running.result(HANG_TIMEOUT)
     return client.attempts[0], server.said
 
 
@@ -113,10 +113,10 @@ def test_no_write_is_tried_twice() -> None:
         yield cast("psycopg.Connection[Any]", server)
 
     client = Client(1, AccessPath.POOLED, connect, time.monotonic, pause=0.001)
-    client.start()
+    running = run_in_background(client.run)
     until(lambda: len(client.attempts) >= 20, "the attempts")
     client.request_stop()
-    client.join(HANG_TIMEOUT)
+    running.result(HANG_TIMEOUT)
     numbers = [attempt.first for attempt in client.attempts]
     assert len(set(numbers)) == len(numbers)
 
@@ -129,10 +129,10 @@ def test_client_tries_the_next_address_after_a_connection_failure() -> None:
         raise psycopg.OperationalError("connection refused")
 
     client = Client(1, AccessPath.POOLED, connect, time.monotonic, pause=0.001)
-    client.start()
+    running = run_in_background(client.run)
     until(lambda: len(asked) >= 3, "the attempts")
     client.request_stop()
-    client.join(HANG_TIMEOUT)
+    running.result(HANG_TIMEOUT)
     assert asked[:3] == [0, 1, 2]
     assert {attempt.outcome for attempt in client.attempts} == {AttemptOutcome.NO_CONNECTION}
     assert all(attempt.rows == 0 for attempt in client.attempts)

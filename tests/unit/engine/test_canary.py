@@ -94,18 +94,14 @@ def cluster(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> Cluster:
             way.begun = way.ended = clock.now
         return served
 
-    class Thread(threading.Thread):
-        def start(self) -> None:
-            super().start()
-            clock.settle(self)
-
     class Event(threading.Event):
         def wait(self, timeout: Any = None) -> bool:
             clock.block(timeout)
             return self.is_set()
 
     # The writers run in step with the clock
-    monkeypatch.setattr(canary, "threading", SimpleNamespace(Thread=Thread, Event=Event, Lock=threading.Lock))
+    monkeypatch.setattr(canary, "run_in_background", clock.run_in_background)
+    monkeypatch.setattr(canary, "threading", SimpleNamespace(Event=Event, Lock=threading.Lock))
     monkeypatch.setattr(Route, "try_test_write", write)
     monkeypatch.setattr(canary, "MAX_WRITE_GAP", LONGEST_GAP)
     monkeypatch.setattr(canary, "WRITE_INTERVAL", 0.05)

@@ -28,7 +28,6 @@ from kbpg.engine.transport.sql import Login, is_timeout
 from kbpg.health.batch import QUERY_TIMEOUT, _overdue_queries, query_hosts
 from kbpg.health.finding import Severity
 from kbpg.health.port_timeouts import confirm_connect_timeouts
-from kbpg.health.query_threads import _QueryThread
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE, Slowness, SlownessFact, find_slow_hosts
 from kbpg.health.status import build_status, status_queries
 from kbpg.inventory.hosts import Ssh
@@ -75,13 +74,7 @@ class Host(FakeHost):
 @pytest.fixture
 def clock(clock, monkeypatch):
     """No time passes until each query has begun. On a busy machine, its thread may start late."""
-    start = _QueryThread.start
-
-    def start_and_settle(thread):
-        start(thread)
-        clock.settle(thread)
-
-    monkeypatch.setattr(_QueryThread, "start", start_and_settle)
+    monkeypatch.setattr("kbpg.health.query_threads.run_in_background", clock.run_in_background)
     return clock
 
 

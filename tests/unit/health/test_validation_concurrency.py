@@ -9,7 +9,7 @@ from tests.fakes.clock import Clock
 from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.common.errors import Unreachable
-from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
+from kbpg.health.acceptance.attempts import AttemptFailed, attempt_each
 
 
 def test_results_and_reasons_by_key() -> None:
@@ -22,7 +22,7 @@ def test_results_and_reasons_by_key() -> None:
             raise ConnectionRefusedError("nothing answers on db-1:5432")
         return len(key)
 
-    found, reasons = run_concurrently(("four", "host", "nothing", "refused"), work)
+    found, reasons = attempt_each(("four", "host", "nothing", "refused"), work)
     assert found == {"four": 4}
     assert reasons == {
         "host": "no answer",
@@ -33,15 +33,13 @@ def test_results_and_reasons_by_key() -> None:
 
 def test_attempts_run_concurrently() -> None:
     together = threading.Barrier(3, timeout=HANG_TIMEOUT)
-    found, reasons = run_concurrently(range(3), lambda _: together.wait())
+    found, reasons = attempt_each(range(3), lambda _: together.wait())
     assert reasons == {}
     assert sorted(found.values()) == [0, 1, 2]
 
 
 def test_hanging_attempt_times_out(clock: Clock) -> None:
-    found, reasons = run_concurrently(
-        ("quick", "hangs"), lambda k: k == "quick" or clock.block(), deadline=0.3
-    )
+    found, reasons = attempt_each(("quick", "hangs"), lambda k: k == "quick" or clock.block(), deadline=0.3)
     assert clock.now == 0.3
     assert found == {"quick": True}
     assert reasons == {"hangs": "no response within 0.3 s"}
@@ -49,4 +47,4 @@ def test_hanging_attempt_times_out(clock: Clock) -> None:
 
 def test_programming_error_is_raised() -> None:
     with pytest.raises(ZeroDivisionError):
-        run_concurrently((0,), lambda key: 1 // key)
+        attempt_each((0,), lambda key: 1 // key)

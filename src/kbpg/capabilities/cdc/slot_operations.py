@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -12,6 +12,7 @@ from kbpg.capabilities.cdc.slots import NodeSlots, PermanentSlot, SlotsFact, is_
 from kbpg.cluster.patroni_change import patch_dynamic_config
 from kbpg.cluster.replicas import find_primary
 from kbpg.common.errors import HostError, NotConverged, Refused, UsageError
+from kbpg.common.parallel import awaited_pool
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import POLL_INTERVAL, Runtime
 from kbpg.engine.transport import sql
@@ -140,7 +141,7 @@ def _create_on_replicas(runtime: Runtime, primary: str, replicas: Sequence[str],
     snapshot = RowsFact(
         runtime.context.superuser_login(), "snapshot", "select pg_log_standby_snapshot()", live=True
     )
-    with ThreadPoolExecutor() as pool:
+    with awaited_pool(len(replicas)) as pool:
         jobs = [pool.submit(_create_on_node, runtime, name, slot) for name in replicas]
         while wait(jobs, POLL_INTERVAL).not_done:
             runtime.refresh_facts({primary: (snapshot,)})

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 from kbpg.capabilities.history.collector import CollectorClient
 from kbpg.capabilities.history.periods import StoredPeriod, build_trees, find_gaps
 from kbpg.common.errors import HostError, Refused
-from kbpg.common.local import parallel_map
+from kbpg.common.parallel import parallel_map
 from kbpg.on_host.history import messages
 from kbpg.on_host.history.messages import Contents, Selection, StatementFilter
 from kbpg.on_host.history.model import (

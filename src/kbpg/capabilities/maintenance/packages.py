@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kbpg.capabilities.maintenance.host_updates import may_interrupt_services, pending_packages
 from kbpg.common.errors import HostError
-from kbpg.common.local import parallel_map
+from kbpg.common.parallel import parallel_map
 from kbpg.engine.lock import HostLocks
 from kbpg.engine.model import Impact, Runtime
 from kbpg.operations import package_setup

@@ -19,7 +19,8 @@ from kbpg.cli.console import Console, Style
 from kbpg.cli.session import Session
 from kbpg.cli.session_setup import open_session_with_spinner
 from kbpg.common.errors import HostError, KbpgError, Refused
-from kbpg.common.local import format_kbpg_command, parallel_map
+from kbpg.common.local import format_kbpg_command
+from kbpg.common.parallel import parallel_map
 from kbpg.engine.needs import Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
 from kbpg.engine.transport.host import Writer

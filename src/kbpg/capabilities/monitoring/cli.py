@@ -38,7 +38,8 @@ from kbpg.common.errors import (
     Refused,
     UsageError,
 )
-from kbpg.common.local import format_kbpg_command, parallel_map, replace_file
+from kbpg.common.local import format_kbpg_command, replace_file
+from kbpg.common.parallel import parallel_map
 from kbpg.common.prompts import SUDO_PASSWORD_VARIABLE, subprocess_environment
 from kbpg.common.secret import mask_json_strings
 from kbpg.common.wait import periodically

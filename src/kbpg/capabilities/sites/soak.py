@@ -6,7 +6,7 @@ from random import Random
 
 from kbpg.capabilities.sites.cluster import TIMEOUT, SiteCluster
 from kbpg.capabilities.sites.state import peer_of, site_name
-from kbpg.common.local import parallel_map
+from kbpg.common.parallel import parallel_map
 from kbpg.common.wait import Poll
 from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.soak import checks, cluster

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from concurrent import futures
 from dataclasses import dataclass, replace
 
-from kbpg.common.local import run_in_background
+from kbpg.common.parallel import run_in_background
 from kbpg.engine.capability import HookKind, Hooks
 from kbpg.engine.context import Context
 from kbpg.engine.transport.host import Writer

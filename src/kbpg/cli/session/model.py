@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from kbpg.cluster.records.keeper import Records
 from kbpg.common.errors import HostError
-from kbpg.common.local import YesNoPrompt
+from kbpg.common.prompts import YesNoPrompt
 from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.engine.context import Context
 from kbpg.engine.facts import FactStore

@@ -102,10 +102,10 @@ def open_session(
         if Effect.LEAVES_OUT_LOST_HOSTS in needs.effects:
             from kbpg.cli.session.lost_hosts import without_lost_hosts  # seldom needed
 
-            preloading.join()
+            preloading.result()
             opening = without_lost_hosts(opening, unreachable)
         elif unreachable and needs.is_refused_by(Situation.UNREACHABLE_HOST):
-            preloading.join()
+            preloading.result()
             details = functools.partial(preparation.unreachable_details, context, hosts, controller)
             raise_if_unreachable(unreachable, options.limit, details)
 
@@ -118,7 +118,7 @@ def open_session(
             locks = stack.enter_context(locking)
         known = FactStore()
         interrupted = _read_host_state(opening, needs, preparation, known)
-        preloading.join()
+        preloading.result()
         needs = _with_secrets_to_finish(interrupted, needs, context)
 
         # Compare the controller's files with that state

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import threading
 from collections.abc import Callable
 from contextlib import ExitStack
 
@@ -11,6 +10,7 @@ from kbpg.cluster.records import outdated
 from kbpg.cluster.records.keeper import Records, applied_facts
 from kbpg.cluster.workflow import OpeningSession
 from kbpg.common.errors import KbpgError, Refused
+from kbpg.common.parallel import Task, join_tasks, run_in_background
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.gather import gather
 from kbpg.engine.model import CONTROLLER
@@ -29,7 +29,7 @@ def check_local_files(
     """Return the hosts' record, or None for a command that only gets a warning from it."""
     facts = Facts(known, CONTROLLER)
     if needs.diagnoses:
-        stack.callback(_warn_in_background(opening, read_records).join)
+        stack.callback(join_tasks, [_warn_in_background(opening, read_records)])
         return None
     if needs.access is Access.READ:
         _warn_about_local_files(opening, read_records, facts)
@@ -90,9 +90,7 @@ def _warn_about_local_files(
         opening.say(f"warning: {error.message}")
 
 
-def _warn_in_background(
-    opening: OpeningSession, read_records: Callable[[Facts], Records]
-) -> threading.Thread:
+def _warn_in_background(opening: OpeningSession, read_records: Callable[[Facts], Records]) -> Task[None]:
     """Read the db hosts' record alongside the command's own queries."""
     from kbpg.health.batch import query_hosts
 
@@ -103,6 +101,4 @@ def _warn_in_background(
             facts = query_hosts(opening.hosts, wanted, deadline=BACKGROUND_READ_TIMEOUT)
             _warn_about_local_files(opening, read_records, facts)
 
-    thread = threading.Thread(target=warn, name="check local files", daemon=True)
-    thread.start()
-    return thread
+    return run_in_background(warn, unattended=True)

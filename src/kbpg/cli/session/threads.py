@@ -9,6 +9,7 @@ import threading
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from kbpg.common.parallel import Task, run_in_background
 from kbpg.engine.context import Context
 from kbpg.engine.preparation import Preparation
 
@@ -16,8 +17,8 @@ if TYPE_CHECKING:
     from kbpg.engine.transport.ssh import SshHost
 
 
-def start_preload_thread(preparation: Preparation, context: Context) -> threading.Thread:
-    """Start and return a thread that imports psycopg and then preloads what the command needs.
+def start_preload_thread(preparation: Preparation, context: Context) -> Task[None]:
+    """Start a thread that imports psycopg and then preloads what the command needs.
 
     No other thread may import psycopg until it finishes: Python fails if one thread imports a package while another
     starts with a module that this package imports. The connecting threads import other packages.
@@ -29,9 +30,7 @@ def start_preload_thread(preparation: Preparation, context: Context) -> threadin
             importlib.import_module("psycopg")
             preparation.preload(context)
 
-    thread = threading.Thread(target=preload, name="get ready", daemon=True)
-    thread.start()
-    return thread
+    return run_in_background(preload)
 
 
 @contextlib.contextmanager
@@ -44,7 +43,7 @@ def close_on_interrupt(hosts: Sequence[SshHost]) -> Iterator[None]:
 
     def handle_sigint(signum: int, frame: object) -> None:
         # In a thread: the interrupted one may hold a lock that closing needs
-        threading.Thread(target=close_connections, daemon=True).start()
+        run_in_background(close_connections, unattended=True)
         signal.signal(signal.SIGINT, signal.default_int_handler)
         raise KeyboardInterrupt
 

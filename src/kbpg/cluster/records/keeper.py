@@ -23,7 +23,9 @@ from kbpg.cluster.records.image_updates import ImageUpdates
 from kbpg.cluster.records.snapshot import Settings, Snapshot, settings_with_ssh, snapshot_of_contents
 from kbpg.cluster.workflow import OpeningSession
 from kbpg.common.errors import HostError, InputError, KbpgError, Refused, UsageError
-from kbpg.common.local import YesNoPrompt, format_kbpg_command, parallel_map
+from kbpg.common.local import format_kbpg_command
+from kbpg.common.parallel import parallel_map
+from kbpg.common.prompts import YesNoPrompt
 from kbpg.common.version import kbpg_version
 from kbpg.engine.compare import Report
 from kbpg.engine.context import Context

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import IPv4Network
@@ -15,6 +14,7 @@ from typing import Any
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from kbpg.common.errors import KbpgError, Refused, UsageError
+from kbpg.common.parallel import awaited_pool, parallel_map
 from kbpg.common.wait import Poll
 from kbpg.drills.lab.docker import (
     LABEL,
@@ -224,7 +224,7 @@ def up(
     placed = _plan_lab_hosts(lab, where, extra)
     _start_host_containers(lab, directory, placed, profile.image, public_key, report)
     report("waiting for the hosts' Docker daemons and sshd")
-    with ThreadPoolExecutor(len(placed) + 1) as pool:
+    with awaited_pool(len(placed) + 1) as pool:
         settings = pool.submit(detect_build_settings, directory, PYTHON, report)
         keys = dict(
             zip((host.address for host in placed), pool.map(_wait_for_ssh_host_key, placed), strict=True)
@@ -287,8 +287,7 @@ def _start_host_containers(
         commands = [
             run_arguments(host, image, lab, str(directory.resolve()), public_key, granted) for host in missing
         ]
-        with ThreadPoolExecutor(len(missing)) as pool:
-            list(pool.map(lambda command: docker(*command), commands))
+        parallel_map(lambda command: docker(*command), commands)
     if stopped:
         report(f"starting {', '.join(name.removeprefix(PREFIX) for name in stopped)} again")
         docker("start", *stopped)

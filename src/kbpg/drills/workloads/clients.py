@@ -12,7 +12,7 @@ from typing import Any
 import psycopg
 from psycopg.sql import SQL, Composed, Identifier, Literal
 
-from kbpg.common.local import run_in_background
+from kbpg.common.parallel import run_in_background
 from kbpg.common.wait import Poll
 from kbpg.drills.workloads.outcomes import RecoveryConflict, WorkloadError, expect
 from kbpg.drills.workloads.routes import Connection, Route

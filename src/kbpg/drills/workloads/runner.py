@@ -10,7 +10,7 @@ from concurrent import futures
 from dataclasses import dataclass, field
 
 from kbpg.common.errors import KbpgError, Refused
-from kbpg.common.local import run_in_background
+from kbpg.common.parallel import run_in_background
 from kbpg.common.wait import Poll
 from kbpg.drills.observer import DrillCluster
 from kbpg.drills.run import read_stored_rows

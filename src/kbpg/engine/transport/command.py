@@ -28,6 +28,7 @@ from typing import Any
 import paramiko
 
 from kbpg.common.errors import CommandTimeout, ConnectionLost, HostError
+from kbpg.common.parallel import Task, join_tasks, run_in_background
 from kbpg.common.secret import Secret
 from kbpg.common.wait import Poll
 from kbpg.engine.transport.connection import DEAD_PEER_TIMEOUT, SshTransport, close_all
@@ -225,7 +226,7 @@ class CommandSession(AbstractContextManager["CommandSession"]):
         self._transport = transport
         self.deadline = time.monotonic() + timeout
         self._wake = _WakeEvent()
-        self._feeder: threading.Thread | None = None
+        self._feeder: Task[None] | None = None
         self._broken_input: BaseException | None = None
         channel = self._open_channel(timeout)
         channel.in_buffer.set_event(self._wake)
@@ -279,10 +280,7 @@ class CommandSession(AbstractContextManager["CommandSession"]):
                 self._channel.shutdown_write()
                 return
             data = (data,)
-        self._feeder = threading.Thread(
-            target=self._send_stdin_chunks, args=(data,), name="stdin", daemon=True
-        )
-        self._feeder.start()
+        self._feeder = run_in_background(self._send_stdin_chunks, data, unattended=True)
 
     def _send_stdin_chunks(self, chunks: Iterable[bytes]) -> None:
         try:
@@ -406,8 +404,8 @@ class CommandSession(AbstractContextManager["CommandSession"]):
     def close(self) -> None:
         """Close the channel; a command that still runs loses its input and output."""
         self._channel.close()
-        if self._feeder is not None and self._feeder is not threading.current_thread():
-            self._feeder.join(timeout=1.0)
+        if self._feeder is not None and self._feeder.thread is not threading.current_thread():
+            join_tasks([self._feeder], timeout=1.0)
 
 
 # --- Background commands ---

@@ -5,13 +5,16 @@ from __future__ import annotations
 import dataclasses
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING
 
 from kbpg.common.errors import CommandTimeout, HostError, KbpgError, LoginTimeout
-from kbpg.common.local import YesNoPrompt, run_parallel_jobs
+from kbpg.common.parallel import run_in_background
+from kbpg.common.prompts import YesNoPrompt
 from kbpg.engine.transport.options import ConnectOptions
+from kbpg.engine.transport.prompt_relay import PromptRelay
 from kbpg.engine.transport.settings import Recorder
 from kbpg.engine.transport.trust import Trust
 from kbpg.inventory.hosts import Ssh
@@ -84,24 +87,34 @@ def connect_all(
             raise
         return host
 
-    def close(result: SshHost | HostError) -> None:
-        if not isinstance(result, HostError):
-            result.close()
-
-    jobs = {
-        host.name: partial(try_connect, host.name, str(host.address))
-        for host in inventory.hosts
-        if not only or host.name in only
-    }
+    relay = PromptRelay()
+    relayed_ask = relay.wrap_prompt(ask) if ask else None
+    logins: dict[str, Future[SshHost | HostError]] = {}
+    try:
+        for host in inventory.hosts:
+            if not only or host.name in only:
+                logins[host.name] = run_in_background(try_connect, host.name, str(host.address), relayed_ask)
+        relay.prompt_until_done(logins.values())
+        results = {name: login.result() for name, login in logins.items()}
+    except BaseException:
+        relay.cancel_all()
+        for login in logins.values():
+            login.add_done_callback(_close_if_connected)
+        raise
     hosts: dict[str, SshHost] = {}
     errors: dict[str, HostError] = {}
-    for name, result in run_parallel_jobs(jobs, ask=ask, undo=close).items():
+    for name, result in results.items():
         if isinstance(result, HostError):
             errors[name] = result
         else:
             hosts[name] = result
             stack.callback(result.close)
     return hosts, errors
+
+
+def _close_if_connected(login: Future[SshHost | HostError]) -> None:
+    if not login.exception() and not isinstance(host := login.result(), HostError):
+        host.close()
 
 
 def raise_if_unreachable(

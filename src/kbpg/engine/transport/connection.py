@@ -16,7 +16,7 @@ from paramiko.packet import Packetizer
 from paramiko.ssh_exception import IncompatiblePeer
 
 from kbpg.common.errors import ConnectionLost, HostError, LoginTimeout, Unreachable
-from kbpg.common.local import YesNoPrompt
+from kbpg.common.prompts import YesNoPrompt
 from kbpg.engine.transport.known_hosts import HostKey, known_keys, known_keys_without_port, verify_host_key
 from kbpg.engine.transport.login import log_in
 from kbpg.engine.transport.settings import Target, resolve_jump_hosts

@@ -10,14 +10,13 @@ import shlex
 import signal
 import socket
 import subprocess
-import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import IO, cast
 
 from kbpg.common.errors import CommandFailed, CommandTimeout, HostError
-from kbpg.common.local import run_in_background
+from kbpg.common.parallel import call_later, run_in_background
 from kbpg.engine.transport import host
 from kbpg.engine.transport.host import DEFAULT_TIMEOUT, BackgroundProcess, Output, ShellQuery, Writer
 from kbpg.engine.transport.settings import NullRecorder, Recorder
@@ -72,13 +71,11 @@ class LocalHost(Writer):
         """Run one command and yield its standard output. Raises the same errors as `run`, after the output."""
         started = time.monotonic()
         process = self._start_process(argv)
-        late = threading.Timer(timeout, _kill_process_group, (process,))
-        late.daemon = True  # a stream that nobody reads to its end must not delay the exit
+        late = call_later(timeout, _kill_process_group, process)
         try:
             _require_pipe(process.stdin).close()
             # Unbuffered: a thread that holds the buffer's lock when Python exits would make it abort
             reader = run_in_background(cast("io.BufferedReader[io.FileIO]", process.stderr).raw.readall)
-            late.start()
             while chunk := os.read(_require_pipe(process.stdout).fileno(), _READ_SIZE):
                 yield chunk
             process.wait()

@@ -22,7 +22,7 @@ import paramiko
 from paramiko.pkey import UnknownKeyType
 
 from kbpg.common.errors import HostKeyError
-from kbpg.common.local import YesNoPrompt
+from kbpg.common.prompts import YesNoPrompt
 from kbpg.engine.transport.settings import Target
 from kbpg.engine.transport.ssh_config import matches_patterns
 

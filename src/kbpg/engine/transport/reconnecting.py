@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, ExitStack
 from typing import TYPE_CHECKING, TypeVar
 
 from kbpg.common.errors import HostError, Unreachable
+from kbpg.common.parallel import run_in_background
 from kbpg.common.wait import Poll
 from kbpg.engine.transport.connect import connect_all
 from kbpg.engine.transport.host import Writer
@@ -90,12 +91,7 @@ class ReconnectingHosts(AbstractContextManager["ReconnectingHosts"]):
         lost = {name: error for name, error in dict(self._lost).items() if name not in hosts}
         for name in lost:
             if self._mutex_for_host(name).acquire(blocking=False):
-                threading.Thread(
-                    target=self._reconnect_and_release_mutex,
-                    args=(name,),
-                    name=f"connect {name}",
-                    daemon=True,
-                ).start()
+                run_in_background(self._reconnect_and_release_mutex, name, unattended=True)
         return hosts, lost
 
     def _mutex_for_host(self, name: str) -> threading.Lock:

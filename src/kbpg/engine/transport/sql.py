@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import socket
-import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -12,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from kbpg.common.errors import HostError
+from kbpg.common.parallel import call_later
 from kbpg.common.secret import Secret, mask_sql_passwords
 from kbpg.engine.transport.host import Reader, journaled_change
 from kbpg.on_host.own_sessions import (
@@ -228,9 +228,7 @@ def accepts_password(
 def disconnect_after(connection: psycopg.Connection[Any], seconds: float) -> Iterator[None]:
     """Shut down the connection's socket after `seconds`. A waiting caller gets `psycopg.OperationalError`."""
     stream = socket.socket(fileno=os.dup(connection.fileno()))
-    timer = threading.Timer(seconds, _shut_down_socket, (stream,))
-    timer.daemon = True
-    timer.start()
+    timer = call_later(seconds, _shut_down_socket, stream)
     try:
         yield
     finally:

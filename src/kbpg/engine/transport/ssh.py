@@ -12,8 +12,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import cast
 
 from kbpg.common.errors import CommandFailed, HostError, LockLost
-from kbpg.common.local import YesNoPrompt
-from kbpg.common.prompts import Prompter, SudoPasswords
+from kbpg.common.prompts import Prompter, SudoPasswords, YesNoPrompt
 from kbpg.engine.transport import host
 from kbpg.engine.transport.command import (
     STDERR,

@@ -8,12 +8,12 @@ import socket
 import ssl
 import struct
 import threading
-import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, cast
 
 from kbpg.common.errors import KbpgError
+from kbpg.common.parallel import Task, join_tasks, run_in_background
 
 # --- Local port forwarding ---
 
@@ -37,12 +37,12 @@ class PortForward:
         self._lock = threading.Lock()
         self._open: set[socket.socket] = set()
         self._near: set[socket.socket] = set()
-        self._threads: list[threading.Thread] = []
+        self._tasks: list[Task[None]] = []
 
     def __enter__(self) -> int:
         self._listener = socket.create_server(("127.0.0.1", 0))
         port: int = self._listener.getsockname()[1]
-        self._start_thread(self._accept_connections, self._listener)
+        self._start_task(self._accept_connections, self._listener)
         return port
 
     def __exit__(self, *exc: object) -> None:
@@ -59,17 +59,13 @@ class PortForward:
             for end in ends:
                 with contextlib.suppress(OSError):
                     end.shutdown(how)
-            threads = self._threads
-        until = time.monotonic() + seconds
-        for thread in threads:
-            thread.join(timeout=max(0.0, until - time.monotonic()))
+            tasks = self._tasks
+        join_tasks(tasks, seconds)
 
-    def _start_thread(self, work: Callable[..., None], *args: socket.socket) -> None:
-        thread = threading.Thread(target=work, args=args, name="forward", daemon=True)
+    def _start_task(self, work: Callable[..., None], *args: socket.socket) -> None:
         with self._lock:
-            self._threads = [other for other in self._threads if other.is_alive() or other.ident is None]
-            self._threads.append(thread)
-        thread.start()
+            self._tasks = [task for task in self._tasks if not task.done()]
+            self._tasks.append(run_in_background(work, *args, unattended=True))
 
     def _accept_connections(self, listener: socket.socket) -> None:
         while True:
@@ -81,7 +77,7 @@ class PortForward:
             with self._lock:
                 self._open.add(near)
                 self._near.add(near)
-            self._start_thread(self._relay_connection, near)
+            self._start_task(self._relay_connection, near)
 
     def _relay_connection(self, near: socket.socket) -> None:
         try:
@@ -92,10 +88,9 @@ class PortForward:
             return
         with self._lock:
             self._open.add(far)
-        back = threading.Thread(target=_copy_until_eof, args=(far, near), name="forward", daemon=True)
-        back.start()
+        back = run_in_background(_copy_until_eof, far, near, unattended=True)
         _copy_until_eof(near, far)
-        back.join()
+        join_tasks([back])
         self._close_sockets(near, far)
 
     def _close_sockets(self, *ends: socket.socket) -> None:

@@ -22,7 +22,7 @@ from kbpg.engine.transport import sql
 from kbpg.engine.transport.host import Reader
 from kbpg.engine.transport.sql import AUTHENTICATION_FAILED, Login
 from kbpg.engine.transport.tunnel import PortForward, wrap_with_tls
-from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
+from kbpg.health.acceptance.attempts import AttemptFailed, attempt_each
 from kbpg.health.acceptance.check import (
     AcceptanceCheck,
     CheckOutcome,
@@ -441,7 +441,7 @@ def _check_cancellation_routes(
 ) -> CheckVerdict:
     """Test `ways`, each a login, the query's proxy and the cancel request's. Queries run on one of `runs_on`."""
     lost = subject.unreachable_among(subject.context.proxy_names)
-    took, reasons = run_concurrently(
+    took, reasons = attempt_each(
         list(ways), lambda way: _measure_query_cancellation(subject, way, *ways[way], runs_on)
     )
     problems = [f"{name}: {reason}" for name, reason in (lost | reasons).items()]
@@ -474,7 +474,7 @@ def _measure_query_cancellation(
             "sleep": lambda: _run_pg_sleep_until_cancelled(connection, mark),
             "cancel": send_cancel_request,
         }
-        moments, reasons = run_concurrently(
+        moments, reasons = attempt_each(
             parts, lambda part: parts[part](), deadline=QUERY_START_TIMEOUT + CANCEL_TIMEOUT
         )
     if reasons:

@@ -1,15 +1,14 @@
-"""Run attempts concurrently, abandoning those that exceed a deadline."""
+"""Turn the errors and timeouts of a check's attempts into reasons for the user."""
 
 from __future__ import annotations
 
-import threading
-import time
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 import psycopg
 
 from kbpg.common.errors import HostError
+from kbpg.common.parallel import join_tasks, run_in_background
 from kbpg.engine.transport import sql
 
 ATTEMPT_TIMEOUT = 15.0
@@ -23,21 +22,7 @@ class AttemptFailed(Exception):
     """An attempt failed; the message is shown to the user."""
 
 
-class _AttemptThread(threading.Thread, Generic[T]):
-    def __init__(self, work: Callable[[], T]) -> None:
-        super().__init__(daemon=True)
-        self._work = work
-        self.result: list[T] = []
-        self.error: BaseException | None = None
-
-    def run(self) -> None:
-        try:
-            self.result.append(self._work())
-        except BaseException as error:  # noqa: BLE001 - handled or re-raised when the result is collected
-            self.error = error
-
-
-def run_concurrently(
+def attempt_each(
     keys: Iterable[K], work: Callable[[K], T], *, deadline: float = ATTEMPT_TIMEOUT
 ) -> tuple[dict[K, T], dict[K, str]]:
     """Run `work` for every key in parallel; return the results, and the reason for each failure.
@@ -45,20 +30,17 @@ def run_concurrently(
     An attempt that exceeds `deadline` seconds keeps running in its thread until its connection closes. Host and
     database errors become reasons; any other exception is raised.
     """
-    attempts = {key: _AttemptThread(lambda key=key: work(key)) for key in keys}  # type: ignore[misc]
-    for attempt in attempts.values():
-        attempt.start()
-    ends = time.monotonic() + deadline
+    attempts = {key: run_in_background(work, key) for key in keys}
+    join_tasks(attempts.values(), deadline)
     results: dict[K, T] = {}
     reasons: dict[K, str] = {}
     for key, attempt in attempts.items():
-        attempt.join(max(0.0, ends - time.monotonic()))
-        if attempt.result:
-            results[key] = attempt.result[0]
+        if not attempt.done():
+            reasons[key] = f"no response within {deadline:g} s"
+        elif error := attempt.exception():
+            reasons[key] = describe_failure(error)
         else:
-            reasons[key] = (
-                describe_failure(attempt.error) if attempt.error else f"no response within {deadline:g} s"
-            )
+            results[key] = attempt.result()
     return results, reasons
 
 

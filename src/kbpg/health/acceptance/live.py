@@ -13,7 +13,7 @@ from psycopg.sql import SQL, Composable, Identifier, Literal
 from kbpg.common.wait import Poll
 from kbpg.engine.transport import sql
 from kbpg.engine.transport.sql import Login
-from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
+from kbpg.health.acceptance.attempts import AttemptFailed, attempt_each
 from kbpg.health.acceptance.check import (
     NO_REPLICA,
     AcceptanceCheck,
@@ -143,7 +143,7 @@ def _measure_replication_delay(
                         return 1000 * (time.monotonic() - acknowledged), trips[name]
             raise AttemptFailed(f"not visible after {REPLAY_DEADLINE:g} s")
 
-        return run_concurrently(replicas, wait_for_row, deadline=REPLAY_DEADLINE + 1)
+        return attempt_each(replicas, wait_for_row, deadline=REPLAY_DEADLINE + 1)
 
 
 def count_rows(connection: psycopg.Connection[Any], table: Composable, through: str) -> int:
@@ -234,7 +234,7 @@ def drop_test_table(subject: AcceptanceSubject) -> CheckVerdict:
     if not subject.trial.may_exist:
         return skipped_verdict("no test table was created")
     name = f"{subject.trial.schema}.{subject.trial.name}"
-    found, reasons = run_concurrently([name], lambda _: subject.trial.drop())
+    found, reasons = attempt_each([name], lambda _: subject.trial.drop())
     problems = [text for text in (*found.values(), *reasons.values()) if text]
     return verdict_from_problems(problems, f"{name} was dropped", [f"drop table {name}"])
 

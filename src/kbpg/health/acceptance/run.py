@@ -17,7 +17,7 @@ from kbpg.engine.journal import Redactor
 from kbpg.engine.transport import sql
 from kbpg.engine.transport.host import Reader
 from kbpg.health.acceptance import access, cluster, live, virtual_ip
-from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
+from kbpg.health.acceptance.attempts import AttemptFailed, attempt_each
 from kbpg.health.acceptance.check import (
     AcceptanceCheck,
     CheckOutcome,
@@ -85,7 +85,7 @@ def validate(
         results = run_checks(subject, _checks_for(context), say)
     finally:
         # A no-op if the last check has already dropped the table
-        run_concurrently([subject.trial.name], lambda _: subject.trial.drop())
+        attempt_each([subject.trial.name], lambda _: subject.trial.drop())
     return ValidationResult(subject, tuple(results), started, looking, time.monotonic() - began)
 
 

@@ -15,7 +15,7 @@ from kbpg.engine.facts import Fact, NotKnown, ShellFact
 from kbpg.engine.model import CLUSTER
 from kbpg.engine.transport.host import Output, Reader
 from kbpg.engine.transport.sql import Login
-from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
+from kbpg.health.acceptance.attempts import AttemptFailed, attempt_each
 from kbpg.health.acceptance.trial_table import TrialTable
 from kbpg.health.check import CheckFunction
 from kbpg.health.collect import take_snapshot
@@ -139,14 +139,14 @@ class AcceptanceSubject:
 
     def try_on_hosts(self, names: Sequence[str], work: Callable[[str], T]) -> tuple[dict[str, T], list[str]]:
         """Run `work` for each host at once. Return the results by host, and a problem for each host without one."""
-        found, reasons = run_concurrently([name for name in names if name in self.hosts], work)
+        found, reasons = attempt_each([name for name in names if name in self.hosts], work)
         return found, [f"{name}: {why}" for name, why in (self.unreachable_among(names) | reasons).items()]
 
     def try_on_ports(
         self, places: Sequence[Place], work: Callable[[Place], T]
     ) -> tuple[dict[Place, T], list[str]]:
         """Like `try_on_hosts`."""
-        found, reasons = run_concurrently([place for place in places if place.host in self.hosts], work)
+        found, reasons = attempt_each([place for place in places if place.host in self.hosts], work)
         lost = self.unreachable_among(place.host for place in places)
         return found, [f"{where}: {why}" for where, why in (*lost.items(), *reasons.items())]
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import queue
-import threading
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from kbpg.common.errors import HostError
 from kbpg.common.local import load_host_script
+from kbpg.common.parallel import run_in_background
 from kbpg.engine.transport.attached import run_attached
 from kbpg.on_host.log_parsing.lines import EPOCH, LineSplitter, LogLine, Timestamp
 
@@ -62,7 +62,7 @@ class Transfer:
         self._splitter = LineSplitter()
         self._events: queue.Queue[bytes | _Exit | Exception] = queue.Queue(_BUFFERED_CHUNKS)
         self._active_at = time.monotonic()
-        threading.Thread(target=self._fetch, args=(request, saved_logs_dir), daemon=True).start()
+        run_in_background(self._fetch, request, saved_logs_dir, unattended=True)
 
     @property
     def idle_seconds(self) -> float:

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
 from kbpg.common.errors import Refused
-from kbpg.common.local import parallel_map
+from kbpg.common.parallel import parallel_map
 from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactsByHost, NotKnown

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from kbpg.common.errors import CommandFailed, HostError, KbpgError
-from kbpg.common.local import parallel_map
+from kbpg.common.parallel import parallel_map
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
 from kbpg.engine.journal import tee

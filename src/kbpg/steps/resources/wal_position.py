@@ -7,7 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from kbpg.common.errors import KbpgError
-from kbpg.common.local import load_host_script, parallel_map
+from kbpg.common.local import load_host_script
+from kbpg.common.parallel import parallel_map
 from kbpg.common.wal import DEFAULT_SEGMENT_SIZE, format_lsn, parse_lsn, segment_number, timeline_of
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime

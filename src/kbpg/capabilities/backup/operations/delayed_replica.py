@@ -9,7 +9,7 @@ from __future__ import annotations
 import shlex
 
 from kbpg.common.errors import HostError, Refused, UsageError
-from kbpg.common.local import run_in_background
+from kbpg.common.parallel import run_in_background
 from kbpg.engine.model import Runtime
 from kbpg.inventory.model import Inventory
 from kbpg.operations.attach import superuser_psql_command

@@ -28,7 +28,7 @@ from kbpg.capabilities.backup.services.restore_state import (
     restore_progress,
 )
 from kbpg.common.errors import HostError, KbpgError
-from kbpg.common.local import parallel_map
+from kbpg.common.parallel import parallel_map
 from kbpg.engine.model import Runtime
 from kbpg.on_host.backup.messages import DiscardData, KeepForUndo, RecordCutover, ResumeArchiving
 from kbpg.operations import patroni_pause

@@ -27,6 +27,7 @@ from kbpg.capabilities.backup.services.restore_state import (
 )
 from kbpg.common.errors import HostError, KbpgError
 from kbpg.common.local import detached_script, load_host_script
+from kbpg.common.parallel import run_in_background
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import BackgroundProcess
 from kbpg.on_host.backup.messages import HoldsLeaderLock, ReinstateOldData, RevertSwap
@@ -56,7 +57,7 @@ def run_cutover_guard(runtime: Runtime, change: Cutover) -> Iterator[BackgroundP
         while not ended.wait(HEARTBEAT_INTERVAL):
             guard.send(b".")
 
-    threading.Thread(target=send_heartbeats, daemon=True).start()
+    run_in_background(send_heartbeats, unattended=True)
     try:
         yield guard
     finally:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import wait
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
@@ -23,6 +23,7 @@ from kbpg.capabilities.migration.services.state import (
 from kbpg.cluster.replicas import disk_space_for_clone, find_primary
 from kbpg.common.errors import KbpgError, Refused
 from kbpg.common.meter import Meter, format_estimate
+from kbpg.common.parallel import run_in_background
 from kbpg.engine.model import Runtime
 from kbpg.on_host.migration import IMPORT, messages
 from kbpg.on_host.migration.messages import Obstacle
@@ -122,9 +123,7 @@ class Importer(MigrationProgress[Import]):
         started = time.monotonic()
         runtime, fact = self._runtime, ImportProgressFact(self._runtime.context.superuser_login())
         primary = await_primary(runtime)
-        pool = ThreadPoolExecutor(1)
-        job = pool.submit(self._call, messages.CopyDatabase(self._link, jobs, self._skip_checksums))
-        pool.shutdown(wait=False)
+        job = run_in_background(self._call, messages.CopyDatabase(self._link, jobs, self._skip_checksums))
         meter = Meter("copying", lambda _: None)  # its estimate is added to the line of kbpg status
         while wait([job], PROGRESS_INTERVAL).not_done:
             found = runtime.read(fact, primary)

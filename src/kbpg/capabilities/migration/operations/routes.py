@@ -10,7 +10,8 @@ from functools import partial
 from kbpg.capabilities.migration.operations.sides import Sides, await_primary
 from kbpg.cluster.switchover import ProxyWriteProbe
 from kbpg.common.errors import HostError, NotConverged
-from kbpg.common.local import detached_script, load_host_script, parallel_map
+from kbpg.common.local import detached_script, load_host_script
+from kbpg.common.parallel import parallel_map
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import BackgroundProcess
 from kbpg.services.haproxy import ROUTING_MAP, routing_map_entry

@@ -1,17 +1,40 @@
-"""Parallel jobs: result order, prompts in the caller's thread, and Ctrl-C handling."""
+"""Parallel logins: result order, prompts in the caller's thread, and Ctrl-C handling."""
 
 from __future__ import annotations
 
 import signal
 import threading
 import time
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.common.local import Job, YesNoPrompt, run_parallel_jobs
-from kbpg.common.prompts import Prompter
+from kbpg.common.prompts import Prompter, YesNoPrompt
 from kbpg.common.secret import Secret
+from kbpg.engine.transport.connect import connect_all
+from kbpg.engine.transport.options import ConnectOptions
+
+Job = Callable[[YesNoPrompt | None], object]
+
+
+def log_in(
+    jobs: Mapping[str, Job], *, ask: YesNoPrompt | None = None, undo: Callable[[object], None]
+) -> dict[str, object]:
+    """Connect to one host per job, which replaces its SSH login. Closing a host passes the job's result to `undo`."""
+
+    def connect(name: str, *_: object, **options: Any) -> SimpleNamespace:
+        result = jobs[name](options["ask"])
+        return SimpleNamespace(result=result, close=lambda: undo(result))
+
+    inventory = Mock(hosts=[SimpleNamespace(name=name, address="127.0.0.1") for name in jobs])
+    with patch("kbpg.engine.transport.ssh.connect", connect), patch("kbpg.engine.transport.connect.Trust"):
+        hosts, _ = connect_all(inventory, ConnectOptions(), Mock(), ask, ExitStack())
+    return {name: vars(host)["result"] for name, host in hosts.items()}
 
 
 def unexpected(result: object) -> None:
@@ -25,7 +48,7 @@ def test_results_come_in_the_order_of_the_jobs() -> None:
         first.set()
         return False
 
-    results = run_parallel_jobs({"a": lambda ask: first.wait(HANG_TIMEOUT), "b": second}, undo=unexpected)
+    results = log_in({"a": lambda ask: first.wait(HANG_TIMEOUT), "b": second}, undo=unexpected)
     assert list(results.items()) == [("a", True), ("b", False)]
 
 
@@ -36,11 +59,11 @@ def test_prompts_run_in_the_calling_thread() -> None:
         asked.append((question, threading.current_thread()))
         return question == "b?"
 
-    def job(name: str) -> Job[bool]:
+    def job(name: str) -> Job:
         return lambda ask: ask is not None and ask(f"{name}?")
 
     jobs = {name: job(name) for name in "abc"}
-    assert run_parallel_jobs(jobs, ask=ask, undo=unexpected) == {"a": False, "b": True, "c": False}
+    assert log_in(jobs, ask=ask, undo=unexpected) == {"a": False, "b": True, "c": False}
     assert sorted(question for question, _ in asked) == ["a?", "b?", "c?"]
     assert {thread for _, thread in asked} == {threading.current_thread()}
 
@@ -52,7 +75,7 @@ def test_secret_prompts_run_in_the_calling_thread() -> None:
         asked.append((question, threading.current_thread()))
         return Secret("told") if question == "a?" else None
 
-    def job(name: str) -> Job[tuple[bool, Secret | None]]:
+    def job(name: str) -> Job:
         def work(ask: YesNoPrompt | None) -> tuple[bool, Secret | None]:
             assert isinstance(ask, Prompter)
             return ask("sure?"), ask.secret(f"{name}?")
@@ -60,7 +83,7 @@ def test_secret_prompts_run_in_the_calling_thread() -> None:
         return work
 
     jobs = {name: job(name) for name in "ab"}
-    results = run_parallel_jobs(jobs, ask=Prompter(lambda question: True, secret), undo=unexpected)
+    results = log_in(jobs, ask=Prompter(lambda question: True, secret), undo=unexpected)
     assert results == {"a": (True, Secret("told")), "b": (True, None)}
     assert {thread for _, thread in asked} == {threading.current_thread()}
 
@@ -70,7 +93,7 @@ def test_job_exception_is_propagated() -> None:
         raise LookupError("no such thing")
 
     with pytest.raises(LookupError, match="no such thing"):
-        run_parallel_jobs({"a": broken}, undo=unexpected)
+        log_in({"a": broken}, undo=unexpected)
 
 
 def test_interrupted_prompt_does_not_wait_for_running_jobs() -> None:
@@ -92,9 +115,9 @@ def test_interrupted_prompt_does_not_wait_for_running_jobs() -> None:
     def slow(ask: YesNoPrompt | None) -> object:
         return go_on.wait(HANG_TIMEOUT) and "slow"
 
-    jobs: dict[str, Job[object]] = {"a": lambda ask: "at once", "b": curious, "c": curious, "d": slow}
+    jobs: dict[str, Job] = {"a": lambda ask: "at once", "b": curious, "c": curious, "d": slow}
     with pytest.raises(KeyboardInterrupt):
-        run_parallel_jobs(jobs, ask=ask, undo=undo)
+        log_in(jobs, ask=ask, undo=undo)
     assert "slow" not in undone
     go_on.set()
     for _ in jobs:
@@ -113,6 +136,6 @@ def test_ctrl_c_is_noticed_even_if_it_does_not_interrupt_the_wait() -> None:
         ended.set()
 
     with pytest.raises(KeyboardInterrupt):
-        run_parallel_jobs({"a": slow}, undo=lambda result: None)
+        log_in({"a": slow}, undo=lambda result: None)
     assert not ended.is_set()
     go_on.set()

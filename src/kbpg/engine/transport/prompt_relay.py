@@ -1,0 +1,64 @@
+"""Relay the prompts of parallel logins to the main thread, which alone receives Ctrl-C."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Collection
+from concurrent.futures import CancelledError, Future
+from queue import Empty, SimpleQueue
+from typing import Any, TypeVar
+
+from kbpg.common.prompts import Prompter, YesNoPrompt
+
+T = TypeVar("T")
+
+_INTERRUPT_CHECK_INTERVAL = 0.2
+"""Seconds between the calling thread's checks for Ctrl-C. A signal wakes a waiting thread, but not one that is about
+to wait: while it yields the GIL to the threads it just started, the signal is recorded without waking it."""
+
+
+class PromptRelay:
+    def __init__(self) -> None:
+        self._turns: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        self._open: list[Future[Any]] = []
+        self._given_up = threading.Event()
+
+    def prompt_until_done(self, tasks: Collection[Future[Any]]) -> None:
+        """Show the tasks' prompts in the calling thread, one at a time."""
+        for task in tasks:
+            task.add_done_callback(lambda _: self._turns.put(lambda: None))  # wakes the loop
+        while not all(task.done() for task in tasks):
+            try:
+                turn = self._turns.get(timeout=_INTERRUPT_CHECK_INTERVAL)
+            except Empty:
+                continue
+            turn()
+
+    def wrap_prompt(self, ask: YesNoPrompt) -> YesNoPrompt:
+        """Return a version of `ask` that can be called from any thread."""
+        if isinstance(ask, Prompter):
+            secret = ask.secret
+            return Prompter(
+                lambda question: bool(self._relay_prompt(ask.yes, question)),
+                lambda question: self._relay_prompt(secret, question),
+            )
+        return lambda question: bool(self._relay_prompt(ask, question))
+
+    def _relay_prompt(self, ask: Callable[[str], T], question: str) -> T | None:
+        """Queue a prompt and return its answer, or None if it was cancelled."""
+        answer: Future[T] = Future()
+        self._open.append(answer)
+        # Must follow the append: `cancel_all` sets the event first, so at least one side sees the other
+        if self._given_up.is_set():
+            return None
+        self._turns.put(lambda: answer.set_result(ask(question)))
+        try:
+            return answer.result()
+        except CancelledError:
+            return None
+
+    def cancel_all(self) -> None:
+        """Answer all pending and future prompts with no."""
+        self._given_up.set()
+        for answer in self._open:
+            answer.cancel()
