@@ -1,6 +1,6 @@
 """`kbpg queries` stays readable with the statements that ORMs generate."""
 
-from tests.lab.observability.test_slow_statement import POOLED, sleep_until_next_minute
+from tests.lab.queries.test_slow_statement import POOLED, sleep_until_next_minute
 
 LOOKUP = "SELECT relname FROM pg_class WHERE relpages IN "
 FIXTURE_QUERY = "select pg_is_in_recovery()"
