@@ -91,6 +91,7 @@ def start_patroni(build, directory, configuration, *, without="", **options):
     if USER:
         shutil.chown(directory, USER)
     environment = {"PYTHONPATH": f"{build.zip}:{build.packages}", "PATH": os.defpath, "WITHOUT_HOOK": without}
+    environment["COVERAGE_PROCESS_START"] = os.environ.get("COVERAGE_PROCESS_START", "")
     argv = [sys.executable, launcher, "guard", "patroni", "patroni.yml"]
     return subprocess.Popen(argv, cwd=directory, env=environment, user=USER, **options)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -337,3 +338,37 @@ def test_only_resume_keeps_earlier_results(checkout: Machine) -> None:
     assert results.exists()
     script_test(checkout, "journey")
     assert not results.exists()
+
+
+@pytest.mark.parametrize(("arguments", "base"), [("changed -x", "main"), ("changed HEAD~2 -x", "HEAD~2")])
+def test_changed_runs_the_selected_shards(checkout: Machine, arguments: str, base: str) -> None:
+    checkout.has("python3", f'[ "$2" != "{base}" ] || echo tls')
+    ran = script_test(checkout, arguments)
+    assert [line.split()[-2:] for line in ran.called if line.startswith("pytest")] == [
+        ["tests/lab/tls", "-x"]
+    ]
+
+
+def test_nothing_runs_if_the_changes_are_unknown(checkout: Machine) -> None:
+    checkout.has("python3", '[ "$1" = -c ]')
+    ran = script_test(checkout, "changed no-such-commit")
+    assert (ran.code, {line.split()[0] for line in ran.called}) == (1, {"python3"})
+
+
+def test_each_suite_records_its_own_coverage(checkout: Machine) -> None:
+    checkout.has("python", 'echo "$3"')
+    checkout.has("pytest", 'echo "$COVERAGE_PROCESS_START" >&2')
+    assert script_test(checkout, "--coverage journey tls").said[:2] == ["journey", "tls"]
+
+
+# --- script/bench ---
+
+
+@pytest.mark.parametrize(
+    "name", sorted(path.stem for path in ROOT.glob("bench/*.py") if "__main__" in path.read_text())
+)
+def test_every_benchmark_starts(checkout: Machine, name: str) -> None:
+    launcher = shutil.copy(COMMON.with_name("bench"), checkout.directory / "script")
+    (checkout.directory / "bench").symlink_to(ROOT / "bench")
+    checkout.has("python", f'exec "{sys.executable}" "$@"')
+    assert subprocess.check_output([launcher, name, "--help"], text=True).startswith("usage:")
