@@ -116,7 +116,7 @@ from kbpg.steps.resources.identity import RemovedFile, immutable_ports
 from kbpg.steps.resources.live_restore import DaemonFile, DaemonFileFact
 from kbpg.steps.resources.ownership import ForeignFileFact
 from kbpg.steps.resources.patroni import desired_configuration
-from kbpg.steps.resources.preflight import PortsFact, PortsInUse
+from kbpg.steps.resources.preflight.ports import PortsFact, PortsInUse
 from kbpg.steps.resources.system import SysctlFact
 from kbpg.steps.resources.userlist import AuthUserEntry, UserlistFact
 from kbpg.steps.resources.virtual_ip import AddressUserFact

@@ -14,7 +14,7 @@ from tests.fakes.small_cluster import HOSTS
 from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.credentials.certificate_store import LeafCertificate, Pki, load, required_alt_names, write
-from kbpg.credentials.certificates import complete_pki
+from kbpg.credentials.certificates.cluster_ca import complete_pki
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import Inventory
 

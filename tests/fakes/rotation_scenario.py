@@ -27,7 +27,7 @@ from kbpg.cli.session import Session, read_context
 from kbpg.cluster import pooler_pause
 from kbpg.common.secret import Secret
 from kbpg.credentials import certificate_store, scram
-from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.certificates.loading import pki_for_inventory
 from kbpg.credentials.file import parse, render, write
 from kbpg.credentials.model import ExtraSecrets, all_secrets, generate
 from kbpg.engine.options import Options

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.common.secret import Secret
-from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.certificates.loading import pki_for_inventory
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context
 from kbpg.engine.transport.trust import TLS_DIRECTORY, TlsState

@@ -11,8 +11,15 @@ from tests.golden.containers import container, docker, wait_for
 from tests.lab.commands import passwords
 from tests.lab.harness import Lab
 
-from kbpg.credentials import certificates
 from kbpg.credentials.certificate_store import SubjectAltNames
+from kbpg.credentials.certificates.issuing import (
+    certificate_pem,
+    create_ca_certificate,
+    issue_leaf_certificate,
+    key_pem,
+    new_key,
+)
+from kbpg.credentials.certificates.parsing import SERVER, CertificateRequirements
 from kbpg.drills.lab.images import DEBIAN, ensure_base_images
 from kbpg.drills.lab.lab import NETWORK
 
@@ -141,16 +148,12 @@ def clients_and_directory(lab, directory):
 
 
 def _write_certificates(directory, address):
-    now, ca_key, key = datetime.now(UTC), certificates.new_key(), certificates.new_key()
-    ca = certificates.create_ca_certificate(ca_key, "directory", now)
-    purpose = certificates.CertificateRequirements(
-        SubjectAltNames.from_strings([address]), (certificates.SERVER,)
-    )
-    leaf = certificates.issue_leaf_certificate(key, "ldap", purpose, ca, ca_key, now)
-    (directory / "ca.crt").write_bytes(certificates.certificate_pem(ca))
-    (directory / "pem").write_bytes(
-        certificates.certificate_pem(leaf) + certificates.key_pem(key).reveal().encode()
-    )
+    now, ca_key, key = datetime.now(UTC), new_key(), new_key()
+    ca = create_ca_certificate(ca_key, "directory", now)
+    purpose = CertificateRequirements(SubjectAltNames.from_strings([address]), (SERVER,))
+    leaf = issue_leaf_certificate(key, "ldap", purpose, ca, ca_key, now)
+    (directory / "ca.crt").write_bytes(certificate_pem(ca))
+    (directory / "pem").write_bytes(certificate_pem(leaf) + key_pem(key).reveal().encode())
 
 
 def role(name, **more):

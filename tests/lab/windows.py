@@ -6,7 +6,14 @@ from datetime import UTC, datetime, timedelta
 from cryptography import x509
 from tests.lab.harness import DB, HOSTS, REST, STATISTICS
 
-from kbpg.credentials import certificates
+from kbpg.credentials.certificates.issuing import certificate_pem, issue_leaf_certificate
+from kbpg.credentials.certificates.parsing import (
+    CertificateRequirements,
+    extended_key_usages,
+    parse_private_key,
+    subject_alt_names,
+)
+from kbpg.credentials.certificates.user_supplied import load_user_leaf
 
 
 def open_window_with_expiring_certificates(cluster, tasks):
@@ -24,22 +31,20 @@ def open_window_with_expiring_certificates(cluster, tasks):
 
 
 def shorten_certificate(directory, name, life=timedelta(days=20)):
-    ca = certificates.load_user_leaf(directory, "ca")
-    leaf = certificates.load_user_leaf(directory, name)
+    ca = load_user_leaf(directory, "ca")
+    leaf = load_user_leaf(directory, name)
     old = x509.load_pem_x509_certificate(leaf.certificate)
-    purpose = certificates.CertificateRequirements(
-        certificates.subject_alt_names(old), tuple(certificates.extended_key_usages(old))
-    )
-    new = certificates.issue_leaf_certificate(
-        certificates.parse_private_key(leaf.key),
+    purpose = CertificateRequirements(subject_alt_names(old), tuple(extended_key_usages(old)))
+    new = issue_leaf_certificate(
+        parse_private_key(leaf.key),
         name,
         purpose,
         x509.load_pem_x509_certificate(ca.certificate),
-        certificates.parse_private_key(ca.key),
+        parse_private_key(ca.key),
         datetime.now(UTC),
         life,
     )
-    (directory / f"{name}.crt").write_bytes(certificates.certificate_pem(new))
+    (directory / f"{name}.crt").write_bytes(certificate_pem(new))
 
 
 def days_left(cluster):

@@ -7,7 +7,7 @@ from tests.fakes.ports import reserved_port
 from tests.patroni.local_cluster import Api, node_configuration, start_patroni, until
 from tests.patroni.releases import INVENTORY, RELEASES, Build
 
-from kbpg.inventory.rules import OLDEST_PATRONI
+from kbpg.inventory.rules.versions import OLDEST_PATRONI
 
 DYNAMIC = {
     "ttl": 10,

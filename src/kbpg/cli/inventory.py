@@ -28,7 +28,7 @@ def check(ctx: typer.Context) -> None:
     """Validate the inventory file. No host is contacted."""
     from kbpg.inventory.harmful_settings import harmful_settings_warning
     from kbpg.inventory.load import load
-    from kbpg.inventory.site_rules import differences_warning
+    from kbpg.inventory.rules.sites import differences_warning
 
     inventory = load(ctx.obj.inventory_path)
     if inventory.pair_error:

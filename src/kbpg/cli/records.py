@@ -21,7 +21,7 @@ from kbpg.engine.model import CLUSTER, Status, Step
 from kbpg.engine.needs import READ_LOST_FILES
 from kbpg.engine.options import Options
 from kbpg.inventory.harmful_settings import harmful_settings_warning
-from kbpg.inventory.site_rules import differences_warning
+from kbpg.inventory.rules.sites import differences_warning
 
 ROLES_STEP = 5
 """The step that sets passwords in PostgreSQL."""

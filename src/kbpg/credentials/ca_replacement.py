@@ -19,15 +19,12 @@ from kbpg.common.errors import CredentialsError
 from kbpg.common.local import sync_directory
 from kbpg.credentials import storage
 from kbpg.credentials.certificate_store import CA_FILE, FORMER_CA_FILE, NEW_CA_KEY_FILE, Pki, read_file
-from kbpg.credentials.certificates import (
+from kbpg.credentials.certificates.issuing import certificate_pem, create_ca_certificate, key_pem, new_key
+from kbpg.credentials.certificates.parsing import (
     PrivateKey,
     UnusablePemError,
     certificate_for_key,
-    certificate_pem,
-    create_ca_certificate,
     key_matches_certificate,
-    key_pem,
-    new_key,
     parse_certificates,
     parse_private_key,
 )

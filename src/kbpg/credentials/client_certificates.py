@@ -21,8 +21,15 @@ from cryptography.x509.oid import NameOID
 
 from kbpg.common.errors import CredentialsError
 from kbpg.common.secret import Secret
-from kbpg.credentials import certificates, storage
+from kbpg.credentials import storage
 from kbpg.credentials.certificate_store import read_file
+from kbpg.credentials.certificates.issuing import (
+    certificate_pem,
+    create_self_signed_client_certificate,
+    key_pem,
+    new_key,
+)
+from kbpg.credentials.certificates.parsing import UnusablePemError, common_name, parse_certificates
 
 _ORGANIZATION = "kbpg client"
 _BLOCK = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
@@ -58,7 +65,7 @@ class ClientCertificates:
 
 def issue(role: str, now: datetime, life: timedelta) -> tuple[ClientCertificate, Secret]:
     """Return a new certificate and its key. The subject is unique, because OpenSSL looks a certificate up by it."""
-    key = certificates.new_key()
+    key = new_key()
     name = x509.Name(
         [
             x509.NameAttribute(NameOID.ORGANIZATION_NAME, _ORGANIZATION),
@@ -66,12 +73,12 @@ def issue(role: str, now: datetime, life: timedelta) -> tuple[ClientCertificate,
             x509.NameAttribute(NameOID.COMMON_NAME, role),
         ]
     )
-    made = certificates.create_self_signed_client_certificate(key, name, now, life)
-    return _describe(made), certificates.key_pem(key)
+    made = create_self_signed_client_certificate(key, name, now, life)
+    return _describe(made), key_pem(key)
 
 
 def _describe(found: x509.Certificate) -> ClientCertificate:
-    role, pem = certificates.common_name(found), certificates.certificate_pem(found)
+    role, pem = common_name(found), certificate_pem(found)
     return ClientCertificate(role, found.not_valid_after_utc, found.fingerprint(SHA256()).hex()[:12], pem)
 
 
@@ -79,8 +86,8 @@ def parse_bundle(text: str) -> frozenset[ClientCertificate]:
     """Return the certificates in `text` that `issue` could have made, and so never a CA's."""
     found = set()
     for block in _BLOCK.findall(text):
-        with suppress(certificates.UnusablePemError):
-            each = certificates.parse_certificates(block.encode())[0]
+        with suppress(UnusablePemError):
+            each = parse_certificates(block.encode())[0]
             names = [name.value for name in each.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)]
             is_leaf = any(
                 isinstance(e.value, x509.BasicConstraints) and not e.value.ca for e in each.extensions

@@ -12,12 +12,11 @@ from pathlib import Path
 
 from kbpg.common.errors import CredentialsError
 from kbpg.credentials.certificate_store import LeafCertificate, read_file
-from kbpg.credentials.certificates import (
-    DEFAULT_VERIFY_FLAGS,
+from kbpg.credentials.certificates.handshake import DEFAULT_VERIFY_FLAGS, load_into_ssl_context
+from kbpg.credentials.certificates.issuing import certificate_pem
+from kbpg.credentials.certificates.parsing import (
     UnusablePemError,
-    certificate_pem,
     key_matches_certificate,
-    load_into_ssl_context,
     parse_certificates,
     parse_private_key,
     sort_chain,

@@ -14,21 +14,20 @@ from pathlib import Path
 from cryptography import x509
 
 from kbpg.credentials.certificate_store import RENEW_BEFORE, LeafCertificate, Pki, certificate_file_name
-from kbpg.credentials.certificates import (
+from kbpg.credentials.certificates.cluster_ca import lost_ca_key_error
+from kbpg.credentials.certificates.issuing import certificate_pem, issue_leaf_certificate
+from kbpg.credentials.certificates.parsing import (
     CLIENT_ONLY,
     HOST_USAGES,
     CertificateRequirements,
     UnusablePemError,
     certificate_for_key,
-    certificate_pem,
     is_issued_by,
-    issue_leaf_certificate,
-    load_user_leaf,
-    lost_ca_key_error,
     parse_certificates,
     parse_private_key,
     subject_alt_names,
 )
+from kbpg.credentials.certificates.user_supplied import load_user_leaf
 from kbpg.inventory.types import CLIENT
 
 

@@ -15,7 +15,7 @@ from kbpg.services.invalid_indexes import INVALID_INDEXES_QUERY
 from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RowsFact
 from kbpg.steps.resources.adoption import AdoptionCheck
-from kbpg.steps.resources.preflight import has_unrecorded_data
+from kbpg.steps.resources.preflight.data import has_unrecorded_data
 
 
 def follow_up_queries(context: Context, facts: Facts) -> FactsByHost:

@@ -16,7 +16,7 @@ from pydantic import ValidationError
 from kbpg.common.errors import InventoryError, describe_os_error
 from kbpg.common.local import DEFAULT_INVENTORY, expand_tilde, format_kbpg_command
 from kbpg.common.text import escape_unprintable
-from kbpg.inventory import document, rules, site_rules
+from kbpg.inventory import document
 from kbpg.inventory.backup import KEY_ALIASES
 from kbpg.inventory.document import (
     DocumentError,
@@ -29,6 +29,8 @@ from kbpg.inventory.document import (
     format_value,
 )
 from kbpg.inventory.model import PLACEHOLDER_NAME_PREFIX, Inventory
+from kbpg.inventory.rules.run import find_violations
+from kbpg.inventory.rules.sites import find_mismatches, find_pairing_errors, find_unsupported_settings
 from kbpg.inventory.site import SiteSettings
 from kbpg.inventory.sources import SHARED_KEY, Sources, merge_shared
 from kbpg.inventory.types import LocalPath, Section, digit_separator_hint, section_model_of
@@ -240,7 +242,7 @@ def parse_site(
     """Like `parse`, but does not raise `pair_error`."""
     inventory = _parse_one_site(data, path, unsaved)
     if inventory.site:
-        if found := list(site_rules.find_unsupported_settings(inventory)):
+        if found := list(find_unsupported_settings(inventory)):
             raise _violations_error(inventory, found)
         _attach_peer(inventory, inventory.site, unsaved)
     return inventory
@@ -261,10 +263,10 @@ def _attach_peer(inventory: Inventory, site: SiteSettings, unsaved: Unsaved) -> 
         error.hint = f"site.peer in {inventory.path} names the other site's inventory: {remedy}"
         inventory._pair_error = error
         return
-    found = list(site_rules.find_pairing_errors(inventory, peer))
+    found = list(find_pairing_errors(inventory, peer))
     if not found:
         inventory._peer = peer
-    if found := [*found, *site_rules.find_mismatches(inventory, peer)]:
+    if found := [*found, *find_mismatches(inventory, peer)]:
         inventory._pair_error = _violations_error(inventory, found)
 
 
@@ -308,7 +310,7 @@ def parse_and_validate(
         inventory, errors = None, [translate_pydantic_error(error, root) for error in exc.errors()]
     wrong = [error.loc for error in errors]
     if draft := inventory or _build_partial_inventory(root.value, wrong):
-        errors += [root.problem_at(loc, text) for loc, text in rules.find_violations(draft, wrong)]
+        errors += [root.problem_at(loc, text) for loc, text in find_violations(draft, wrong)]
     return inventory, problems + errors
 
 

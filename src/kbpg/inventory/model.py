@@ -79,7 +79,7 @@ def _validate_grant_target(value: str) -> str:
 
 
 def _validate_group_name(value: str) -> str:
-    """Validate a role name in `member_of`. It may start with pg_; rules.py lists the predefined roles allowed."""
+    """Validate a role name in `member_of`. It may start with pg_; rules/roles.py lists those allowed."""
     if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", value):
         raise ValueError(f"expected the name of a role, got {format_value(value)}")
     return value

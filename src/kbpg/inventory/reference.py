@@ -121,7 +121,7 @@ RULES = """\
   `synchronous_mode: true` with named synchronous standbys, and losing one stalls commits for up to `ttl`.
 - `haproxy.memory_limit`, if set, must be at least 128 MB plus 105 kB for each of `max_connections`.
   `pgbouncer.memory_limit` must be at least 64 MB plus 64 kB for each client and server connection
-  (`src/kbpg/inventory/rules.py`). The default is that minimum or 1 GB, whichever is larger.
+  (`src/kbpg/inventory/rules/proxy_limits.py`). The default is that minimum or 1 GB, whichever is larger.
 - `max_parallel_maintenance_workers` must stay 0 with pgvector 0.6.0 to 0.8.1 (CVE-2026-3172).
 - A `wal_keep_size` below 16 MB is raised to 16 MB, Patroni's minimum. `maintenance_work_mem` is capped at the memory
   that `shared_buffers` leaves on the smallest db host, because a parallel HNSW index build allocates all of it at

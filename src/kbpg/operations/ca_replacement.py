@@ -13,9 +13,11 @@ from functools import partial
 from kbpg.common.errors import HostError, NotConverged
 from kbpg.common.parallel import parallel_map
 from kbpg.common.wait import Poll
-from kbpg.credentials import certificates
 from kbpg.credentials.ca_replacement import load_new_ca
 from kbpg.credentials.certificate_store import LeafCertificate
+from kbpg.credentials.certificates.handshake import load_into_ssl_context
+from kbpg.credentials.certificates.issuing import certificate_pem, issue_leaf_certificate, key_pem, new_key
+from kbpg.credentials.certificates.parsing import CLIENT_ONLY
 from kbpg.engine.model import Placed, Runtime, Stage, Status
 from kbpg.engine.run import Run
 from kbpg.engine.transport import rest
@@ -48,14 +50,12 @@ def require_new_ca_trusted(runtime: Runtime) -> None:
     if not runtime.context.tls.rest_api_uses_tls:
         return
     issuer, issuer_key = load_new_ca(inventory.pki_path)
-    key = certificates.new_key()
-    issued = certificates.issue_leaf_certificate(
-        key, CLIENT, certificates.CLIENT_ONLY, issuer, issuer_key, datetime.now(UTC), timedelta(days=1)
+    key = new_key()
+    issued = issue_leaf_certificate(
+        key, CLIENT, CLIENT_ONLY, issuer, issuer_key, datetime.now(UTC), timedelta(days=1)
     )
     tls = ssl.create_default_context(cadata=runtime.context.pki.ca.decode())
-    certificates.load_into_ssl_context(
-        tls, LeafCertificate(certificates.certificate_pem(issued), certificates.key_pem(key))
-    )
+    load_into_ssl_context(tls, LeafCertificate(certificate_pem(issued), key_pem(key)))
 
     def request(name: str) -> None:
         host, port = runtime.hosts[name], inventory.ports.patroni

@@ -32,7 +32,7 @@ from kbpg.services.machine import DiskFact
 from kbpg.services.patroni import NodeFact
 from kbpg.services.volumes import Mounts, MountsFact
 from kbpg.steps.resources.files import ListingFact
-from kbpg.steps.resources.preflight import IN_MEMORY_FILE_SYSTEMS
+from kbpg.steps.resources.preflight.hardware import IN_MEMORY_FILE_SYSTEMS
 from kbpg.steps.resources.rolling import OneNodeAtATime
 
 T = TypeVar("T")

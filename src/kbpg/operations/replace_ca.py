@@ -19,7 +19,8 @@ from kbpg.common.secret import Secret
 from kbpg.credentials import ca_replacement as files
 from kbpg.credentials import certificate_store
 from kbpg.credentials.certificate_store import CA_FILE, CaStage, Pki
-from kbpg.credentials.certificates import is_issued_by, parse_certificates, pki_for_inventory
+from kbpg.credentials.certificates.loading import pki_for_inventory
+from kbpg.credentials.certificates.parsing import is_issued_by, parse_certificates
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import Runtime

@@ -23,7 +23,7 @@ from kbpg.engine.facts import Fact, Facts, NotKnown, merge_facts
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Writer
 from kbpg.inventory.hosts import Role
-from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
+from kbpg.inventory.rules.versions import SUPPORTED_POSTGRESQL
 from kbpg.inventory.types import METRICS_ROLE, STREAM_ROLE
 from kbpg.operations.consensus import store_operations
 from kbpg.services import pgbouncer

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kbpg.engine.facts import Fact, Facts
 from kbpg.inventory.model import Inventory
-from kbpg.inventory.rules import (
+from kbpg.inventory.rules.proxy_limits import (
     BASE_MEMORY,
     PGBOUNCER_BYTES_PER_CONNECTION,
     pgbouncer_memory_limit,

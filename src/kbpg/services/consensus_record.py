@@ -10,7 +10,7 @@ from kbpg.common.errors import UsageError
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
 from kbpg.inventory.model import ConsensusName
-from kbpg.inventory.rules import lacks_external_etcd
+from kbpg.inventory.rules.external_services import lacks_external_etcd
 from kbpg.services.data_directory import ownership_record_path
 from kbpg.services.files import FileFact
 from kbpg.services.state_file import CONSENSUS_STATE, newest_of

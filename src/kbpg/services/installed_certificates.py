@@ -11,13 +11,9 @@ from kbpg.common.errors import CredentialsError, Refused
 from kbpg.common.local import format_kbpg_command
 from kbpg.common.secret import Secret
 from kbpg.credentials.certificate_store import CA_FILE, certificate_file_name, key_file_name
-from kbpg.credentials.certificates import (
-    UnusablePemError,
-    is_issued_by,
-    lost_ca_key_error,
-    parse_certificates,
-    pki_for_inventory,
-)
+from kbpg.credentials.certificates.cluster_ca import lost_ca_key_error
+from kbpg.credentials.certificates.loading import pki_for_inventory
+from kbpg.credentials.certificates.parsing import UnusablePemError, is_issued_by, parse_certificates
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost, NotKnown
 from kbpg.engine.transport.host import Writer

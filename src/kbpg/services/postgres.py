@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.extensions import extension_libraries, extension_settings
 from kbpg.inventory.pools import pooled_connections
-from kbpg.inventory.rules import FIXED_HNSW
+from kbpg.inventory.rules.versions import FIXED_HNSW
 from kbpg.inventory.services import Parameter, parse_memory_setting
 from kbpg.on_host.log_parsing.formats import LOG_LINE_PREFIX
 

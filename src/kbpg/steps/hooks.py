@@ -11,7 +11,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import Stage
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.model import Inventory
-from kbpg.steps.resources.preflight import RequiredPort
+from kbpg.steps.resources.preflight.ports import RequiredPort
 
 Stages = Callable[[Context], Iterable[Stage]]
 

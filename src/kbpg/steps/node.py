@@ -18,7 +18,8 @@ from kbpg.common.errors import CredentialsError, HostError
 from kbpg.common.wait import Poll
 from kbpg.credentials.apt_keys import apt_key_copies
 from kbpg.credentials.certificate_store import CA_FILE, LeafCertificate
-from kbpg.credentials.certificates import common_name, load_user_leaf, parse_certificates
+from kbpg.credentials.certificates.parsing import common_name, parse_certificates
+from kbpg.credentials.certificates.user_supplied import load_user_leaf
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Change, Impact, Placed, Runtime, State, Undo

@@ -32,7 +32,9 @@ from kbpg.steps.resources.files import DataDirectoryOwner, Directory, File
 from kbpg.steps.resources.firewall import FIREWALL_UNIT, FirewallRules, SystemdUnit
 from kbpg.steps.resources.live_restore import LiveRestore
 from kbpg.steps.resources.ownership import ServiceFilesOwner
-from kbpg.steps.resources.preflight import HostRequirements, Preflight, RequiredPort
+from kbpg.steps.resources.preflight.ports import RequiredPort
+from kbpg.steps.resources.preflight.resource import Preflight
+from kbpg.steps.resources.preflight.subject import HostRequirements
 from kbpg.steps.resources.system import Docker, DockerAtBoot, Nftables, TimeService
 from kbpg.steps.resources.virtual_ip import virtual_ip_requirement
 

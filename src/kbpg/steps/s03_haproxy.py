@@ -17,7 +17,7 @@ from kbpg.engine.facts import Facts
 from kbpg.engine.model import CONTROLLER, Change, Impact, Placed, Runtime, Stage, StartFailed, State
 from kbpg.engine.transport.trust import OLD_SUFFIX
 from kbpg.inventory.hosts import Host
-from kbpg.inventory.rules import haproxy_memory_limit
+from kbpg.inventory.rules.proxy_limits import haproxy_memory_limit
 from kbpg.inventory.types import LOOPBACK
 from kbpg.services import pgbouncer
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running

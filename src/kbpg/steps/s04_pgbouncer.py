@@ -22,7 +22,7 @@ from kbpg.inventory.model import Inventory
 from kbpg.inventory.pooler_processes import (
     pooler_processes,
 )
-from kbpg.inventory.rules import max_pgbouncer_connections, pgbouncer_memory_limit
+from kbpg.inventory.rules.proxy_limits import max_pgbouncer_connections, pgbouncer_memory_limit
 from kbpg.services import pgbouncer
 from kbpg.services.client_limit import SPARE_FILES, client_limit, client_limit_facts
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running, signal_container_command

@@ -14,7 +14,7 @@ from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import CLUSTER, Placed, Stage, State
 from kbpg.engine.transport.sql import PING
 from kbpg.inventory.document import version_tuple
-from kbpg.inventory.rules import FIXED_HNSW
+from kbpg.inventory.rules.versions import FIXED_HNSW
 from kbpg.inventory.types import read_only_database_name
 from kbpg.services import patroni
 from kbpg.services.consensus import consensus_store, member_status_fact

@@ -22,7 +22,8 @@ from tests.lab.snapshots import BACKUP
 from tests.lab.tls.test_certificates import expire
 
 from kbpg.common.secret import Secret
-from kbpg.credentials import certificates
+from kbpg.credentials.certificates.issuing import CA_LIFETIME, certificate_pem, create_ca_certificate
+from kbpg.credentials.certificates.parsing import common_name, parse_certificates, parse_private_key
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -87,11 +88,11 @@ def test_an_expired_ca_is_replaced_at_once(cluster, tmp_path):
     write_row(cluster)
     for name in ("kbpg", *HOSTS):
         expire(cluster, name)
-    key = certificates.parse_private_key(Secret((cluster.ca.parent / "ca.key").read_text()))
-    name = certificates.common_name(certificates.parse_certificates(cluster.ca.read_bytes())[0])
-    created = datetime.now(UTC) - certificates.CA_LIFETIME - timedelta(days=1)
-    expired = certificates.create_ca_certificate(key, name.removeprefix("kbpg "), created)
-    cluster.ca.write_bytes(certificates.certificate_pem(expired))
+    key = parse_private_key(Secret((cluster.ca.parent / "ca.key").read_text()))
+    name = common_name(parse_certificates(cluster.ca.read_bytes())[0])
+    created = datetime.now(UTC) - CA_LIFETIME - timedelta(days=1)
+    expired = create_ca_certificate(key, name.removeprefix("kbpg "), created)
+    cluster.ca.write_bytes(certificate_pem(expired))
     overwrite = f"printf %s '{cluster.ca.read_text()}' | tee $(find /opt/keybuzz -path '*/tls/ca.crt')"
     cluster.everywhere(f"{overwrite}; docker restart $(docker ps -q)")
     old = copy_pki(cluster, tmp_path / "old")

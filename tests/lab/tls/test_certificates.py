@@ -8,7 +8,14 @@ from tests.lab.commands import assert_row_on, run, write_row
 from tests.lab.harness import DB, HOSTS, PROXIES
 
 from kbpg.common.secret import Secret
-from kbpg.credentials import certificates
+from kbpg.credentials.certificates.issuing import LEAF_LIFETIME, certificate_pem, issue_leaf_certificate
+from kbpg.credentials.certificates.parsing import (
+    CertificateRequirements,
+    extended_key_usages,
+    parse_certificates,
+    parse_private_key,
+    subject_alt_names,
+)
 
 
 @pytest.mark.keeps_cluster
@@ -40,17 +47,11 @@ def assert_verified_tls(lab):
 def expire(lab, name):
     """Replace a certificate, on the controller and on its host, with one that expired yesterday."""
     pki = lab.ca.parent
-    key, ca_key = (
-        certificates.parse_private_key(Secret((pki / f"{n}.key").read_text())) for n in (name, "ca")
-    )
-    old, ca = (certificates.parse_certificates((pki / f"{n}.crt").read_bytes())[0] for n in (name, "ca"))
-    purpose = certificates.CertificateRequirements(
-        certificates.subject_alt_names(old), tuple(certificates.extended_key_usages(old))
-    )
-    issued = datetime.now(UTC) - certificates.LEAF_LIFETIME - timedelta(days=1)
-    pem = certificates.certificate_pem(
-        certificates.issue_leaf_certificate(key, name, purpose, ca, ca_key, issued)
-    ).decode()
+    key, ca_key = (parse_private_key(Secret((pki / f"{n}.key").read_text())) for n in (name, "ca"))
+    old, ca = (parse_certificates((pki / f"{n}.crt").read_bytes())[0] for n in (name, "ca"))
+    purpose = CertificateRequirements(subject_alt_names(old), tuple(extended_key_usages(old)))
+    issued = datetime.now(UTC) - LEAF_LIFETIME - timedelta(days=1)
+    pem = certificate_pem(issue_leaf_certificate(key, name, purpose, ca, ca_key, issued)).decode()
     (pki / f"{name}.crt").write_text(pem)
     if name in HOSTS:
         lab.sh(

@@ -16,7 +16,7 @@ from kbpg.cli.session import Session, UserInteraction, read_context
 from kbpg.cli.session.checks import check_declared
 from kbpg.common.errors import HostError
 from kbpg.credentials.certificate_store import StoredCertificates, write
-from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.certificates.loading import pki_for_inventory
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.journal import Redactor
 from kbpg.engine.model import (

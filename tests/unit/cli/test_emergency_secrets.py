@@ -15,7 +15,7 @@ from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli import session
 from kbpg.common.errors import CredentialsError, KbpgError
 from kbpg.credentials.certificate_store import StoredCertificates, write
-from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.certificates.loading import pki_for_inventory
 from kbpg.engine.needs import Access, Needs
 from kbpg.engine.options import Options
 from kbpg.engine.transport.host import Output

@@ -23,7 +23,7 @@ from kbpg.__main__ import run_command_line
 from kbpg.capabilities.monitoring import cli as monitoring
 from kbpg.cli.session import Session, read_context
 from kbpg.credentials.certificate_store import StoredCertificates, write
-from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.certificates.loading import pki_for_inventory
 from kbpg.credentials.model import ExtraSecrets, generate
 from kbpg.engine.needs import READ_FOR_DIAGNOSIS, Needs
 from kbpg.engine.options import Options

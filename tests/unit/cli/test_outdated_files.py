@@ -26,7 +26,7 @@ from kbpg.cli.operate import FAILOVER_NEEDS
 from kbpg.common.errors import Unreachable
 from kbpg.common.prompts import Prompter
 from kbpg.credentials.certificate_store import StoredCertificates, write
-from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.certificates.loading import pki_for_inventory
 from kbpg.engine.model import Step
 from kbpg.engine.options import Options
 from kbpg.engine.transport.host import Output

@@ -28,7 +28,7 @@ from kbpg.common.errors import Unreachable
 from kbpg.common.secret import Secret
 from kbpg.credentials import scram
 from kbpg.credentials.certificate_store import StoredCertificates, write
-from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.certificates.loading import pki_for_inventory
 from kbpg.engine.model import Step
 from kbpg.engine.options import Options
 from kbpg.engine.transport.host import Output

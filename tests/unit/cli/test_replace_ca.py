@@ -22,7 +22,16 @@ from kbpg.__main__ import run_command_line
 from kbpg.capabilities.sites.status import STATUS
 from kbpg.cli.console import EXIT_INTERRUPTED
 from kbpg.common.errors import Unreachable
-from kbpg.credentials import ca_replacement, certificates, storage
+from kbpg.credentials import ca_replacement, storage
+from kbpg.credentials.certificates import cluster_ca
+from kbpg.credentials.certificates.issuing import (
+    CA_LIFETIME,
+    LEAF_LIFETIME,
+    certificate_pem,
+    issue_leaf_certificate,
+    new_key,
+)
+from kbpg.credentials.certificates.parsing import CLIENT_ONLY, is_issued_by, parse_certificates
 from kbpg.engine.model import Placed, Stage, Step
 from kbpg.engine.transport.host import Output
 from kbpg.inventory.topology import SiteRole
@@ -165,7 +174,7 @@ class Hosts:
 
     def assert_replaced(self, names):
         self.assert_all_verify_each_other(names)
-        assert len(certificates.parse_certificates((PKI / "ca.crt").read_bytes())) == 1
+        assert len(parse_certificates((PKI / "ca.crt").read_bytes())) == 1
         assert not set(self.all_files().values()) & set(self.old.values())
         assert not [name for name in self.all_files() if "former" in name or "new" in Path(name).name]
 
@@ -190,8 +199,8 @@ class Hosts:
 
 
 def verifies(bundle, pem):
-    leaf = certificates.parse_certificates(pem)[0]
-    return any(certificates.is_issued_by(leaf, each) for each in certificates.parse_certificates(bundle))
+    leaf = parse_certificates(pem)[0]
+    return any(is_issued_by(leaf, each) for each in parse_certificates(bundle))
 
 
 @pytest.fixture
@@ -349,10 +358,10 @@ def test_an_expired_ca_is_replaced_at_once(hosts, monkeypatch, key_lost):
     class Past(datetime):
         @classmethod
         def now(cls, tz=None):
-            return datetime.now(UTC) - certificates.CA_LIFETIME - timedelta(days=1)
+            return datetime.now(UTC) - CA_LIFETIME - timedelta(days=1)
 
     with monkeypatch.context() as patch:
-        patch.setattr(certificates, "datetime", Past)
+        patch.setattr(cluster_ca, "datetime", Past)
         hosts.install("east")
     lose(*["ca.key"] * key_lost)
     assert "replace-ca" in hosts.kbpg("apply-all", 2)
@@ -363,12 +372,10 @@ def test_an_expired_ca_is_replaced_at_once(hosts, monkeypatch, key_lost):
 def test_one_expired_certificate_does_not_surprise_the_clients(hosts):
     hosts.install("east")
     issuer, issuer_key = ca_replacement.load_new_ca(PKI, "ca.key")
-    issued = datetime.now(UTC) - certificates.LEAF_LIFETIME
-    expired = certificates.issue_leaf_certificate(
-        certificates.new_key(), "proxy-1", certificates.CLIENT_ONLY, issuer, issuer_key, issued
-    )
+    issued = datetime.now(UTC) - LEAF_LIFETIME
+    expired = issue_leaf_certificate(new_key(), "proxy-1", CLIENT_ONLY, issuer, issuer_key, issued)
     file = hosts.hosts["proxy-1"].files["/opt/keybuzz/pgbouncer/tls/server.crt"]
-    file.content = certificates.certificate_pem(expired)
+    file.content = certificate_pem(expired)
     assert "renew-tls" in hosts.kbpg(START, 1)
     lose("ca.key")
     assert "no host was changed" in hosts.kbpg(START, 1)

@@ -14,7 +14,8 @@ from kbpg.common.errors import CredentialsError
 from kbpg.common.secret import Secret
 from kbpg.credentials import certificate_store, storage
 from kbpg.credentials.certificate_store import load, required_alt_names, write
-from kbpg.credentials.certificates import CA_LIFETIME, complete_pki
+from kbpg.credentials.certificates.cluster_ca import complete_pki
+from kbpg.credentials.certificates.issuing import CA_LIFETIME
 
 NAMES = ("db-1", "db-2", "db-3", "kbpg", "px-1", "px-2")
 LEAVES = {f"{name}.crt" for name in NAMES}

@@ -12,19 +12,16 @@ from tests.fakes.pki_scenario import DAY, NOW, inventory, parsed
 
 from kbpg.common.errors import CredentialsError
 from kbpg.credentials.certificate_store import Pki, SubjectAltNames, required_alt_names
-from kbpg.credentials.certificates import (
-    CLIENT_USAGE,
-    HOST_USAGES,
-    SERVER,
-    CertificateRequirements,
+from kbpg.credentials.certificates.issuing import (
     certificate_pem,
     create_ca_certificate,
     issue_leaf_certificate,
     key_pem,
-    load_user_certificates,
     new_key,
-    pki_for_inventory,
 )
+from kbpg.credentials.certificates.loading import pki_for_inventory
+from kbpg.credentials.certificates.parsing import CLIENT_USAGE, HOST_USAGES, SERVER, CertificateRequirements
+from kbpg.credentials.certificates.user_supplied import load_user_certificates
 
 CLUSTER = inventory()
 NAMES = required_alt_names(CLUSTER)

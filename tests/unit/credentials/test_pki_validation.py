@@ -22,20 +22,16 @@ from tests.unit.credentials.test_pki_user_ca import NAMES, Own
 from tests.unit.local.test_files_as_saved import SAVED
 
 from kbpg.common.errors import CredentialsError
-from kbpg.credentials.certificates import (
-    HOST_USAGES,
-    CertificateRequirements,
+from kbpg.credentials.certificates.handshake import (
     HandshakeResult,
-    certificate_pem,
     handshake_in_memory,
-    issue_leaf_certificate,
-    key_pem,
     load_into_ssl_context,
-    new_key,
-    pki_for_inventory,
     verify_by_handshake,
 )
-from kbpg.credentials.certificates import rfc5280_violations as informal_in
+from kbpg.credentials.certificates.handshake import rfc5280_violations as informal_in
+from kbpg.credentials.certificates.issuing import certificate_pem, issue_leaf_certificate, key_pem, new_key
+from kbpg.credentials.certificates.loading import pki_for_inventory
+from kbpg.credentials.certificates.parsing import HOST_USAGES, CertificateRequirements
 from kbpg.engine.transport.trust import Trust, ca_certificate_file
 
 NO_USAGE = "ca.crt: CN=root: it has no key usage (keyUsage=critical,keyCertSign,cRLSign)"

@@ -10,7 +10,7 @@ import pytest
 from tests.fakes.pki_scenario import Store
 
 from kbpg.common.secret import MASK
-from kbpg.credentials.certificates import key_pem, new_key
+from kbpg.credentials.certificates.issuing import key_pem, new_key
 from kbpg.engine.journal import Redactor
 
 KEY = key_pem(new_key())

@@ -22,9 +22,17 @@ from kbpg.capabilities.backup.services.restore_state import COPYING, CUTTING_OVE
 from kbpg.capabilities.backup.services.wal_stream import DataLossWindow, SafeFact
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.common.errors import AccessDenied, Exit
-from kbpg.credentials import certificates
 from kbpg.credentials.certificate_store import SubjectAltNames, required_alt_names
-from kbpg.credentials.certificates import CLIENT_USAGE, HOST_USAGES, CertificateRequirements
+from kbpg.credentials.certificates.issuing import (
+    BACKDATED,
+    CA_LIFETIME,
+    LEAF_LIFETIME,
+    certificate_pem,
+    create_ca_certificate,
+    issue_leaf_certificate,
+    new_key,
+)
+from kbpg.credentials.certificates.parsing import CLIENT_USAGE, HOST_USAGES, CertificateRequirements
 from kbpg.credentials.model import generate
 from kbpg.engine.facts import NotKnown
 from kbpg.health import diagnose
@@ -54,12 +62,8 @@ from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, RESTORE_ST
 from kbpg.steps.resources.files import DataDirectory, DataDirectoryFact
 from kbpg.steps.resources.live_restore import DaemonFileFact
 from kbpg.steps.resources.ownership import ServiceFilesOwner
-from kbpg.steps.resources.preflight import (
-    ListeningSocket,
-    PortsFact,
-    cluster_record_fact,
-    data_directory_fact,
-)
+from kbpg.steps.resources.preflight.data import cluster_record_fact, data_directory_fact
+from kbpg.steps.resources.preflight.ports import ListeningSocket, PortsFact
 from kbpg.steps.s00_credentials import CredentialsFact
 
 Break = Callable[[Scenario], None]
@@ -1050,13 +1054,11 @@ def open_file(scenario: Scenario) -> None:
 def shows(scenario: Scenario, host: str, ends: datetime) -> None:
     """Make a host present a certificate with this expiry. The current time is noon on 1 June 2026."""
     scenario.taken = NOW.timestamp()
-    key = certificates.new_key()
-    issuer = certificates.create_ca_certificate(key, "test", NOW)
+    key = new_key()
+    issuer = create_ca_certificate(key, "test", NOW)
     purpose = CertificateRequirements(SubjectAltNames.from_strings([host]), HOST_USAGES)
-    made = certificates.issue_leaf_certificate(
-        key, host, purpose, issuer, key, ends + certificates.BACKDATED - certificates.LEAF_LIFETIME
-    )
-    text = certificates.certificate_pem(made)
+    made = issue_leaf_certificate(key, host, purpose, issuer, key, ends + BACKDATED - LEAF_LIFETIME)
+    text = certificate_pem(made)
     leaf = dataclasses.replace(scenario.context.pki.hosts[host], certificate=text)
     known = dataclasses.replace(scenario.context.pki, hosts={**scenario.context.pki.hosts, host: leaf})
     scenario.settle(dataclasses.replace(scenario.context, pki=known))
@@ -1103,18 +1105,18 @@ def on_controller(scenario: Scenario, *, ca: datetime | None = None, client: dat
     """Give the controller's certificates this expiry. The current time is noon on 1 June 2026."""
     scenario.taken = NOW.timestamp()
     far = NOW + 1000 * DAY
-    key, authority = certificates.new_key(), (ca or far) + certificates.BACKDATED - certificates.CA_LIFETIME
-    issuer = certificates.create_ca_certificate(key, "test", authority)
-    made = (client or ca or far) + certificates.BACKDATED - certificates.LEAF_LIFETIME
-    leaf = certificates.issue_leaf_certificate(
+    key, authority = new_key(), (ca or far) + BACKDATED - CA_LIFETIME
+    issuer = create_ca_certificate(key, "test", authority)
+    made = (client or ca or far) + BACKDATED - LEAF_LIFETIME
+    leaf = issue_leaf_certificate(
         key, "kbpg", CertificateRequirements(SubjectAltNames((), ()), (CLIENT_USAGE,)), issuer, key, made
     )
     pki = scenario.context.pki
-    client_leaf = dataclasses.replace(pki.client, certificate=certificates.certificate_pem(leaf))
+    client_leaf = dataclasses.replace(pki.client, certificate=certificate_pem(leaf))
     scenario.settle(
         dataclasses.replace(
             scenario.context,
-            pki=dataclasses.replace(pki, ca=certificates.certificate_pem(issuer), client=client_leaf),
+            pki=dataclasses.replace(pki, ca=certificate_pem(issuer), client=client_leaf),
         )
     )
 
@@ -1168,11 +1170,9 @@ def test_expiry_of_an_unused_user_ca_is_not_reported() -> None:
     """The old CA is kept next to its successor, for clients that trust only the old one."""
     scenario = Scenario(INVENTORY + "tls: {certificates: own}\n")
     on_controller(scenario)
-    old = certificates.create_ca_certificate(
-        certificates.new_key(), "old", NOW + 5 * DAY + certificates.BACKDATED - certificates.CA_LIFETIME
-    )
+    old = create_ca_certificate(new_key(), "old", NOW + 5 * DAY + BACKDATED - CA_LIFETIME)
     pki = scenario.context.pki
-    both = certificates.certificate_pem(old) + pki.ca
+    both = certificate_pem(old) + pki.ca
     scenario.settle(dataclasses.replace(scenario.context, pki=dataclasses.replace(pki, ca=both)))
     assert shown(scenario) == []
 

@@ -17,7 +17,8 @@ from kbpg.services.raft import RaftPatchFact
 from kbpg.services.state_file import CONSENSUS_STATE
 from kbpg.services.templates import templates_directory
 from kbpg.steps.images import patroni_image
-from kbpg.steps.resources.preflight import ListeningSocket, ports_fact
+from kbpg.steps.resources.preflight.network import ports_fact
+from kbpg.steps.resources.preflight.ports import ListeningSocket
 from kbpg.steps.s01_prepare import host_requirements
 
 RESERVED = runpy.run_path(str(templates_directory() / "consensus/bridge.py"))["RESERVED"]

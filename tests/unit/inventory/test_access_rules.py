@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from tests.fakes.small_cluster import context
 
 from kbpg.common.errors import InventoryError
-from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.certificates.loading import pki_for_inventory
 from kbpg.inventory.hba import parse_record
 from kbpg.operations.access import accepts_password_on_proxy, explain
 from kbpg.steps.node import render_patroni_config

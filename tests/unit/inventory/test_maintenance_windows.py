@@ -6,7 +6,7 @@ import pytest
 from tests.fakes.pki_scenario import inventory
 
 from kbpg.common.errors import InventoryError
-from kbpg.inventory.site_rules import find_mismatches
+from kbpg.inventory.rules.sites import find_mismatches
 
 
 def schedule(keys):

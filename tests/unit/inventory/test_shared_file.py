@@ -6,7 +6,7 @@ from tests.fakes.two_sites import write_inventories
 from kbpg.common.errors import InventoryError, UsageError
 from kbpg.inventory.edit import parse_assignments, prepare_settings_edit
 from kbpg.inventory.load import load
-from kbpg.inventory.site_rules import describe_differences
+from kbpg.inventory.rules.sites import describe_differences
 
 SHARED = (
     "credentials: credentials/postgres.env\ncluster:\n  name: kb\npostgresql:\n  parameters:\n    jit: off\n"

@@ -19,7 +19,12 @@ NAMES = set(get_args(ConsensusName))
 CLASSES = (*STORES.values(), *STORE_STAGES.values(), *STORE_OPERATIONS.values(), StoreProfile)
 CLASSES += (ExternalConsensus, ExternalEtcdView, ExternalSummary)
 WORDS = {*NAMES, "EXTERNAL_ETCD", *(each.__name__ for each in CLASSES)}
-EXEMPT = ("inventory/rules.py", "services/external_etcd.py", "cli/former_spellings.py")
+EXEMPT = (
+    "inventory/rules/ports.py",
+    "inventory/rules/external_services.py",
+    "services/external_etcd.py",
+    "cli/former_spellings.py",
+)
 """The inventory's validation, an implementation that recognizes its own results, and the former command `raft`."""
 
 

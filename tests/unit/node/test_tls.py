@@ -11,8 +11,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from kbpg.credentials import certificates
 from kbpg.credentials.certificate_store import SubjectAltNames
+from kbpg.credentials.certificates.issuing import (
+    certificate_pem,
+    create_ca_certificate,
+    issue_leaf_certificate,
+    key_pem,
+    new_key,
+)
+from kbpg.credentials.certificates.parsing import HOST_USAGES, CertificateRequirements
 from kbpg.on_host.node import peer, tls
 from kbpg.on_host.node.adapter import hooks
 
@@ -23,13 +30,13 @@ class Authority:
     """A CA, and one host's certificate and key. All CAs have the same name, as those of one cluster do."""
 
     def __init__(self, path):
-        now, ca_key, key = datetime.now(UTC), certificates.new_key(), certificates.new_key()
-        ca = certificates.create_ca_certificate(ca_key, "test", now)
+        now, ca_key, key = datetime.now(UTC), new_key(), new_key()
+        ca = create_ca_certificate(ca_key, "test", now)
         names = SubjectAltNames.from_strings([LOCAL])
-        purpose = certificates.CertificateRequirements(names, certificates.HOST_USAGES)
-        leaf = certificates.issue_leaf_certificate(key, "db", purpose, ca, ca_key, now)
-        self.ca = certificates.certificate_pem(ca)
-        self.leaf = certificates.certificate_pem(leaf) + certificates.key_pem(key).reveal().encode()
+        purpose = CertificateRequirements(names, HOST_USAGES)
+        leaf = issue_leaf_certificate(key, "db", purpose, ca, ca_key, now)
+        self.ca = certificate_pem(ca)
+        self.leaf = certificate_pem(leaf) + key_pem(key).reveal().encode()
         path.mkdir()
         self.ca_file, self.leaf_file = path / "ca.crt", path / "leaf.pem"
         self.ca_file.write_bytes(self.ca)

@@ -29,19 +29,18 @@ import yaml
 from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.credentials.certificate_store import SubjectAltNames
-from kbpg.credentials.certificates import (
-    HOST_USAGES,
+from kbpg.credentials.certificates.issuing import (
     LEAF_LIFETIME,
-    CertificateRequirements,
     certificate_pem,
     create_ca_certificate,
     issue_leaf_certificate,
     key_pem,
     new_key,
 )
-from kbpg.inventory import rules
+from kbpg.credentials.certificates.parsing import HOST_USAGES, CertificateRequirements
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import PRESETS
+from kbpg.inventory.rules.timers import check_timers
 from kbpg.inventory.services import Timers
 from kbpg.on_host.node import watchdog
 
@@ -204,7 +203,7 @@ def accepted() -> Iterator[tuple[int, int, int]]:
         for retry in (3, 5, 10, 30):
             ttl = max(20, loop_wait + 2 * retry)
             found = Timers(ttl=ttl, loop_wait=loop_wait, retry_timeout=retry)
-            assert not list(rules.check_timers(EMPTY.model_copy(update={"timers": found})))
+            assert not list(check_timers(EMPTY.model_copy(update={"timers": found})))
             yield ttl, loop_wait, retry
 
 

@@ -9,7 +9,7 @@ from tests.fakes.small_cluster import PROXIES, context, knowing, looking
 
 from kbpg.common.errors import NotConverged
 from kbpg.credentials import client_certificates as store
-from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.certificates.loading import pki_for_inventory
 from kbpg.credentials.client_certificates import ClientCertificates
 from kbpg.engine.transport.host import Output
 from kbpg.operations.client_certificates import publish, read_known

@@ -18,7 +18,11 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import CREDENTIALS, context
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.inventory.rules import DEFAULT_MEMORY_LIMIT, haproxy_memory_limit, pgbouncer_memory_limit
+from kbpg.inventory.rules.proxy_limits import (
+    DEFAULT_MEMORY_LIMIT,
+    haproxy_memory_limit,
+    pgbouncer_memory_limit,
+)
 from kbpg.services.templates import render
 from kbpg.steps import node, s03_haproxy, s04_pgbouncer
 from kbpg.steps.resources.container import (

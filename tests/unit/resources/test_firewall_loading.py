@@ -38,8 +38,8 @@ from kbpg.steps.resources.firewall import (
     UnitState,
     load_rules,
 )
-from kbpg.steps.resources.preflight import HostRequirements, PreflightSubject
-from kbpg.steps.resources.preflight import check_firewall as check
+from kbpg.steps.resources.preflight.network import check_firewall as check
+from kbpg.steps.resources.preflight.subject import HostRequirements, PreflightSubject
 from kbpg.steps.resources.system import Nftables
 
 NFT = r"""#!/bin/sh

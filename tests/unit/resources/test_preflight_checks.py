@@ -27,14 +27,14 @@ from kbpg.services.data_directory import (
 from kbpg.services.files import FileState
 from kbpg.services.machine import ClockOffset, Disk, DockerDaemon, Hardware, System, parse_docker_version
 from kbpg.services.volumes import MissingVolumesFact
-from kbpg.steps.resources.preflight import (
+from kbpg.steps.resources.preflight.ports import (
     ListeningSocket,
     PortsInUse,
-    Preflight,
     RequiredPort,
-    excessive_clock_skew,
     find_port_conflicts,
 )
+from kbpg.steps.resources.preflight.resource import Preflight
+from kbpg.steps.resources.preflight.system import excessive_clock_skew
 from kbpg.steps.s01_prepare import host_requirements
 
 HOSTS = """

@@ -31,7 +31,7 @@ from kbpg.services.machine import (
     SystemFact,
 )
 from kbpg.steps.resources.files import DataDirectory, DataDirectoryFact
-from kbpg.steps.resources.preflight import ListeningSocket, PortsFact
+from kbpg.steps.resources.preflight.ports import ListeningSocket, PortsFact
 from kbpg.steps.resources.system import SysctlFact
 
 T = TypeVar("T")

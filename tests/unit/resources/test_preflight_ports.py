@@ -11,7 +11,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.transport.host import Output
 from kbpg.steps import s03_haproxy, s04_pgbouncer
 from kbpg.steps.resources.container import Container
-from kbpg.steps.resources.preflight import (
+from kbpg.steps.resources.preflight.ports import (
     ListeningSocket,
     PortsFact,
     PortsInUse,

@@ -7,7 +7,7 @@ import pytest
 from cryptography import x509
 from tests.fakes.small_cluster import PROXIES, context, knowing
 
-from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.certificates.loading import pki_for_inventory
 from kbpg.services.consensus import member_status_fact
 from kbpg.services.etcd_revocation import Revocations
 from kbpg.services.files import FileState

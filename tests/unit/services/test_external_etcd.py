@@ -11,7 +11,7 @@ from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context, hosts, kn
 
 from kbpg.common.errors import CredentialsError, InventoryError, Refused, UsageError
 from kbpg.common.secret import Secret
-from kbpg.credentials import certificates
+from kbpg.credentials.certificates.issuing import certificate_pem, create_ca_certificate, key_pem, new_key
 from kbpg.credentials.external_services import load_etcd_certificates
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.gather import make_cluster_runtime
@@ -30,7 +30,7 @@ from kbpg.services.patroni import NodeStatus
 from kbpg.services.running_config import _parse_secrets_file
 from kbpg.steps.node import patroni_container_spec, render_patroni_config, render_patroni_secrets
 from kbpg.steps.resources.external_etcd import ExternalEtcdKeys
-from kbpg.steps.resources.preflight import data_directory_fact, patroni_node_fact
+from kbpg.steps.resources.preflight.data import data_directory_fact, patroni_node_fact
 
 VIEW = ExternalEtcdView(None, True, 2, 9, 0, {})
 HTTPS = "https://192.0.2.31:2379"
@@ -91,19 +91,19 @@ def test_both_passwords_can_be_read_back_from_a_host(password):
 
 def test_certificates_are_read_in_any_encoding_and_must_match_a_private_key(tmp_path):
     key, files = (
-        certificates.new_key(),
+        new_key(),
         {name: tmp_path / f"{name}.pem" for name in ("ca", "certificate", "key")},
     )
-    pem = certificates.certificate_pem(certificates.create_ca_certificate(key, "etcd", datetime.now(UTC)))
+    pem = certificate_pem(create_ca_certificate(key, "etcd", datetime.now(UTC)))
     files["ca"].write_bytes(pem.decode().replace("\n", "\r\n").encode("utf-16"))
     files["certificate"].write_bytes(pem)
-    files["key"].write_text(certificates.key_pem(key).reveal())
+    files["key"].write_text(key_pem(key).reveal())
     files["key"].chmod(0o644)
     inventory = external(HTTPS, **{name: str(path) for name, path in files.items()}).inventory
     assert load_etcd_certificates(inventory, lenient=True).ca == pem
     with pytest.raises(CredentialsError, match=r"key\.pem.*644"):
         load_etcd_certificates(inventory)
-    files["key"].write_text(certificates.key_pem(certificates.new_key()).reveal())
+    files["key"].write_text(key_pem(new_key()).reveal())
     with pytest.raises(CredentialsError, match="does not match the key"):
         load_etcd_certificates(inventory, lenient=True)
 

@@ -26,7 +26,7 @@ from kbpg.capabilities.migration.services import state as upgrade_state
 from kbpg.capabilities.sites.state import SiteReport
 from kbpg.common.errors import HostError
 from kbpg.credentials import ca_replacement
-from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.certificates.loading import pki_for_inventory
 from kbpg.engine import needs
 from kbpg.engine.needs import Access, Situation
 from kbpg.inventory.load import load

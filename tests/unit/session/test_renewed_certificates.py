@@ -13,8 +13,8 @@ from tests.fakes.small_cluster import HOSTS
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.plan import PLAN_NEEDS
 from kbpg.cli.session import open_session
-from kbpg.credentials import certificates
 from kbpg.credentials.certificate_store import load
+from kbpg.credentials.certificates import handshake
 from kbpg.credentials.renewal import all_leaves, due_certificates, renew_due_certificates
 from kbpg.engine.needs import READ_ALL_HOSTS, READ_FOR_DIAGNOSIS, Situation
 from kbpg.engine.options import Options
@@ -67,7 +67,7 @@ def test_the_latest_renewal_is_used_and_nothing_needs_saving(checkout, needs):
 
 def test_the_renewed_client_certificate_is_presented_until_its_key_is_replaced(checkout, monkeypatch):
     presented = []
-    monkeypatch.setattr(certificates, "load_into_ssl_context", lambda _, leaf: presented.append(leaf))
+    monkeypatch.setattr(handshake, "load_into_ssl_context", lambda _, leaf: presented.append(leaf))
     renewed = checkout.record_renewal(checkout.old)
     checkout.pki()
     assert checkout.hosts["db-1"].trust.ssl_context_with_client_cert

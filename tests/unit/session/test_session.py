@@ -38,7 +38,7 @@ from kbpg.common.errors import (
 )
 from kbpg.credentials import certificate_store
 from kbpg.credentials.certificate_store import StoredCertificates, write
-from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.certificates.loading import pki_for_inventory
 from kbpg.engine.context import Context
 from kbpg.engine.needs import READ_ALL_HOSTS, READ_FOR_DIAGNOSIS, READ_LOST_FILES, Access, Needs, Situation
 from kbpg.engine.options import Options

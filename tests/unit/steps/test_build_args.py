@@ -8,7 +8,7 @@ import tarfile
 import pytest
 
 from kbpg.capabilities.registry import CAPABILITIES
-from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.certificates.loading import pki_for_inventory
 from kbpg.credentials.model import generate
 from kbpg.engine.context import Context
 from kbpg.engine.journal import Redactor

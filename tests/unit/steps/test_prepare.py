@@ -25,7 +25,7 @@ from kbpg.inventory.load import parse
 from kbpg.services.machine import System, SystemFact
 from kbpg.steps.resources import system
 from kbpg.steps.resources.files import DataDirectory, DataDirectoryOwner
-from kbpg.steps.resources.preflight import Preflight
+from kbpg.steps.resources.preflight.resource import Preflight
 from kbpg.steps.resources.system import (
     Docker,
     KernelSetting,

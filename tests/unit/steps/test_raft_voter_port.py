@@ -1,7 +1,7 @@
 from tests.fakes.small_cluster import context
 
 from kbpg.services.layout import RAFT_VOTER
-from kbpg.steps.resources.preflight import ListeningSocket, PortsInUse, find_port_conflicts
+from kbpg.steps.resources.preflight.ports import ListeningSocket, PortsInUse, find_port_conflicts
 from kbpg.steps.s01_prepare import host_requirements
 
 

@@ -8,7 +8,7 @@ from tests.fakes.health_scenario import INVENTORY
 from tests.fakes.steps import ALL_STEPS
 
 from kbpg.capabilities.registry import CAPABILITIES
-from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.certificates.loading import pki_for_inventory
 from kbpg.credentials.model import ExtraSecrets, generate
 from kbpg.engine.context import Context
 from kbpg.inventory.load import parse

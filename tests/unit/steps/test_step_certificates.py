@@ -15,7 +15,7 @@ from tests.fakes.steps import ALL_STEPS
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.common.errors import CredentialsError
 from kbpg.credentials.certificate_store import Pki, require_saved_to_disk
-from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.certificates.loading import pki_for_inventory
 from kbpg.engine.context import Context
 from kbpg.engine.model import CONTROLLER, Status
 from kbpg.engine.run import Run

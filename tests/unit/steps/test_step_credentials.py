@@ -14,7 +14,7 @@ from tests.fakes.steps import ALL_STEPS
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.common.secret import Secret
 from kbpg.credentials import file
-from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.credentials.certificates.loading import pki_for_inventory
 from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets, generate
 from kbpg.engine.context import Context
 from kbpg.engine.model import CONTROLLER, Status

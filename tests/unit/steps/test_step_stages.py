@@ -43,7 +43,7 @@ from kbpg.steps.resources.files import File
 from kbpg.steps.resources.firewall import rules_path
 from kbpg.steps.resources.identity import RemovedFile
 from kbpg.steps.resources.image import Images
-from kbpg.steps.resources.preflight import PortsFact
+from kbpg.steps.resources.preflight.ports import PortsFact
 from kbpg.steps.resources.probe import Probe
 from kbpg.steps.resources.system import SysctlFact
 

@@ -16,7 +16,7 @@ from kbpg.services.layout import (
     PROMETHEUS,
 )
 from kbpg.steps.hooks import InstallHooks
-from kbpg.steps.resources.preflight import RequiredPort
+from kbpg.steps.resources.preflight.ports import RequiredPort
 
 
 def _metrics_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:

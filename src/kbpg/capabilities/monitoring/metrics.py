@@ -12,7 +12,7 @@ from kbpg.capabilities.backup.health.status import BackupSummary
 from kbpg.capabilities.monitoring.alerts import DAY
 from kbpg.common.secret import Mask
 from kbpg.drills.measurements import DrillMeasurement
-from kbpg.health.checks.hosts import certificate_expiry_times
+from kbpg.health.checks.certificates import certificate_expiry_times
 from kbpg.health.diagnose import Diagnosis
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.prediction import predict_recovery_times

@@ -22,7 +22,7 @@ from kbpg.common.errors import Exit, Refused, UsageError
 from kbpg.credentials.model import SERVICE_SECRETS
 from kbpg.engine.needs import ANY_SITE, Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
-from kbpg.inventory.site_rules import describe_differences
+from kbpg.inventory.rules.sites import describe_differences
 
 SWITCHOVER_NEEDS = Needs(
     Access.OPERATE,

@@ -15,7 +15,7 @@ from kbpg.health.check import HOST_FAULT, Check, Observation, observe_problems
 from kbpg.health.diagnosis_hooks import DiagnosisHooks
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
-from kbpg.inventory.site_rules import describe_differences
+from kbpg.inventory.rules.sites import describe_differences
 from kbpg.services.site_changes import PENDING_STATE, pending_changes
 
 

@@ -58,7 +58,7 @@ def load_inventory_and_credentials(
     `lenient`: keys that other users can read are not an error. `salvaging`: without a credentials file, the
     external secrets are not required.
     """
-    from kbpg.credentials.certificates import pki_for_inventory  # imports cryptography
+    from kbpg.credentials.certificates.loading import pki_for_inventory  # imports cryptography
     from kbpg.credentials.external_services import load_etcd_certificates
 
     inventory = load(options.inventory_path)

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from cryptography import x509
 
 from kbpg.cli.session.outdated_files import BACKGROUND_READ_TIMEOUT
-from kbpg.credentials.certificates import UnusablePemError, parse_certificates
+from kbpg.credentials.certificates.parsing import UnusablePemError, parse_certificates
 from kbpg.credentials.renewal import adopt_renewals, due_files, renewed_client
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore

@@ -14,7 +14,7 @@ from kbpg.drills.lab import lab
 from kbpg.inventory.document import parse_yaml
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
-from kbpg.inventory.site_rules import find_unsupported_settings
+from kbpg.inventory.rules.sites import find_unsupported_settings
 
 HostNames = Mapping[str, Sequence[str]]
 HOSTS = {"db": ("standby-db-01", "standby-db-02", "standby-db-03"), "proxies": ("standby-proxy-01",)}

@@ -182,10 +182,8 @@ class Trust:
         return self._contexts[files]
 
     def _load_client_ssl_context(self, name: str) -> ssl.SSLContext:
-        from kbpg.credentials.certificates import (
-            load_into_ssl_context,
-            load_user_leaf,  # imports cryptography
-        )
+        from kbpg.credentials.certificates.handshake import load_into_ssl_context  # imports cryptography
+        from kbpg.credentials.certificates.user_supplied import load_user_leaf  # imports cryptography
 
         leaf = load_user_leaf(self.directory, name)
         if self.renewed_client and self.renewed_client.key == leaf.key:

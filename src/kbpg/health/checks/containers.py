@@ -39,13 +39,9 @@ from kbpg.steps.resources.patroni import (
     NoUnfinishedRaftRebuild,
     PendingRestart,
 )
-from kbpg.steps.resources.preflight import (
-    ADOPT_COMMAND,
-    Preflight,
-    PreflightSubject,
-    has_unrecorded_data,
-    is_partly_adopted,
-)
+from kbpg.steps.resources.preflight.data import ADOPT_COMMAND, has_unrecorded_data, is_partly_adopted
+from kbpg.steps.resources.preflight.resource import Preflight
+from kbpg.steps.resources.preflight.subject import PreflightSubject
 from kbpg.steps.resources.roles import AuthQuery, ManagedRole, NoPasswordsInStatStatements
 from kbpg.steps.resources.system import Docker
 from kbpg.steps.resources.userlist import UserlistVerifiers

@@ -10,7 +10,7 @@ from kbpg.health.checks.containers import build_preflight_subject
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.services.path_mtu import MTU_ADVICE, find_mtu_problem
-from kbpg.steps.resources import preflight
+from kbpg.steps.resources.preflight import network as preflight
 
 
 def check_blocked_ports(snapshot: Snapshot) -> Iterable[Observation]:

@@ -16,7 +16,7 @@ from kbpg.health.checks.remedies import index_build_command
 from kbpg.health.finding import Severity, step_repair
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.document import version_tuple
-from kbpg.inventory.rules import FIXED_HNSW
+from kbpg.inventory.rules.versions import FIXED_HNSW
 from kbpg.services.layout import CONTAINER_UID, PATRONI
 from kbpg.services.templates import sql_identifier
 from kbpg.steps.resources.databases import Database, Role, UnmanagedObjects

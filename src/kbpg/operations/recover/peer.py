@@ -17,7 +17,7 @@ import yaml
 from kbpg.cluster.records.applied import SiteFiles
 from kbpg.cluster.records.snapshot import RECONSTRUCTED_HEADER
 from kbpg.credentials.certificate_store import SubjectAltNames
-from kbpg.credentials.certificates import UnusablePemError, parse_certificates, subject_alt_names
+from kbpg.credentials.certificates.parsing import UnusablePemError, parse_certificates, subject_alt_names
 from kbpg.engine.transport.host import Reader
 from kbpg.engine.transport.trust import CERTIFICATE, TLS_DIRECTORY
 from kbpg.inventory.document import DocumentError, parse_yaml

@@ -10,7 +10,7 @@ from kbpg.engine.model import Requirement
 from kbpg.services.consensus_record import find_record, record_facts
 from kbpg.services.data_directory import Ownership
 from kbpg.services.external_etcd import ExternalEtcdFact, ExternalEtcdView
-from kbpg.steps.resources.preflight import cluster_record_fact, data_directory_fact, patroni_node_fact
+from kbpg.steps.resources.preflight.data import cluster_record_fact, data_directory_fact, patroni_node_fact
 
 MANUAL = "docs/etcd.md#use-an-existing-etcd"
 

@@ -188,7 +188,7 @@ def _db_host_common_names(context: Context) -> list[str]:
     """
     if context.pki.ca_key is not None:
         return [host.name for host in context.inventory.db]
-    from kbpg.credentials.certificates import common_name, parse_certificates
+    from kbpg.credentials.certificates.parsing import common_name, parse_certificates
 
     names = {
         host.name: common_name(parse_certificates(context.pki.hosts[host.name].certificate)[0])

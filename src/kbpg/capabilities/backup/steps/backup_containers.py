@@ -79,7 +79,7 @@ def existing_backup_checks(context: Context, keeper: Host | None) -> list[Stage]
 
 def source_client_tls_files(source: Context) -> Mapping[str, bytes]:
     """Return TLS files for the source's repository server: valid for a week, if kbpg holds the CA's key."""
-    from kbpg.credentials.certificates import issue_temporary_client_certificate
+    from kbpg.credentials.certificates.issuing import issue_temporary_client_certificate
 
     host = source.inventory.first_db
     leaf = issue_temporary_client_certificate(source.pki, host.name) or source.pki.hosts[host.name]

@@ -13,7 +13,7 @@ from kbpg.engine.model import CLUSTER, Placed, Stage
 from kbpg.inventory.hosts import Host
 from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, PGBACKREST_SERVER
 from kbpg.steps.hooks import InstallHooks
-from kbpg.steps.resources.preflight import RequiredPort
+from kbpg.steps.resources.preflight.ports import RequiredPort
 
 NO_INTERRUPTED_RESTORE = "no interrupted restore"
 

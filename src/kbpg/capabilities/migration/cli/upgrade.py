@@ -28,7 +28,7 @@ from kbpg.engine.model import Runtime
 from kbpg.engine.needs import ANY_SITE, READ_REACHABLE_HOSTS, Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
 from kbpg.inventory.model import Inventory
-from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
+from kbpg.inventory.rules.versions import SUPPORTED_POSTGRESQL
 from kbpg.on_host.migration.messages import Obstacle
 
 app = command_with_subcommands()

@@ -1,11 +1,11 @@
-"""Validation of the hosts' roles and zones. `rules.py` registers these rules."""
+"""Rules for the hosts' roles and zones."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kbpg.inventory.document import Loc
 from kbpg.inventory.model import Inventory
+from kbpg.inventory.rules.registry import Violation, rule
 
 CLUSTER_WIDE_PARAMETERS = frozenset(
     {
@@ -17,7 +17,8 @@ CLUSTER_WIDE_PARAMETERS = frozenset(
 """Patroni ignores most of these in a node's own file; backups and extensions need the others on every node."""
 
 
-def check_replica_settings(inventory: Inventory) -> Iterator[tuple[Loc, str]]:
+@rule("db")
+def check_replica_settings(inventory: Inventory) -> Iterator[Violation]:
     for index, host in enumerate(inventory.db):
         for key in ("memory", "parameters"):
             if host.is_voter and getattr(host, key):
@@ -43,7 +44,8 @@ def check_replica_settings(inventory: Inventory) -> Iterator[tuple[Loc, str]]:
             )
 
 
-def check_read_port_has_a_replica(inventory: Inventory) -> Iterator[tuple[Loc, str]]:
+@rule("db", "haproxy.read_fallback")
+def check_read_port_has_a_replica(inventory: Inventory) -> Iterator[Violation]:
     if (
         inventory.haproxy.read_fallback == "none"
         and len(inventory.db) > 1
@@ -55,7 +57,8 @@ def check_read_port_has_a_replica(inventory: Inventory) -> Iterator[tuple[Loc, s
         )
 
 
-def check_zones(inventory: Inventory) -> Iterator[tuple[Loc, str]]:
+@rule("db", "proxies")
+def check_zones(inventory: Inventory) -> Iterator[Violation]:
     """Either every host has a zone, or none. A combined host has it under `db`."""
     if not any(host.zone for host in (*inventory.db, *inventory.proxies)):
         return

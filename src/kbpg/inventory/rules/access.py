@@ -7,15 +7,16 @@ from ipaddress import IPv4Network
 from itertools import product
 
 from kbpg.inventory import access_rules
-from kbpg.inventory.document import Loc
 from kbpg.inventory.hba import ALL, CERT, LDAP, REJECT, REPLICATION, SCRAM, Connection, first_match
 from kbpg.inventory.model import Inventory, OwnRole
+from kbpg.inventory.rules.registry import Violation, rule
 from kbpg.inventory.types import DRILL_DATABASE, LOOPBACK, METRICS_ROLE, STREAM_ROLE
 
 _NEEDS_DIRECTORY = "ldap requires the section access.ldap"
 
 
-def check_access(inventory: Inventory) -> Iterator[tuple[Loc, str]]:
+@rule("access.ldap.servers", "access.ldap.user_dn", "access.ldap.ca_file", "roles", "databases", "tls.mode")
+def check_access(inventory: Inventory) -> Iterator[Violation]:
     for index, role in enumerate(inventory.roles):
         if role.access.is_restricted and (problem := next(_role_problems(inventory, role), None)):
             yield ("roles", index, "access"), problem

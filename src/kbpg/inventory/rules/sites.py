@@ -8,17 +8,16 @@ from operator import attrgetter
 
 from kbpg.common.errors import KbpgError
 from kbpg.common.secret import MASK, should_mask_setting_value
-from kbpg.inventory.document import Loc, format_value, version_tuple
-from kbpg.inventory.maintenance_rules import check_windows_of_sites
+from kbpg.inventory.document import format_value, version_tuple
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.pools import pool_sizes, pooled_connections
+from kbpg.inventory.rules.maintenance import check_windows_of_sites
+from kbpg.inventory.rules.registry import Violation
 from kbpg.inventory.site import BEHAVIOR_KEYS, SHARED_KEYS, is_common_key
 from kbpg.inventory.types import METRICS_ROLE
 
-Violations = Iterator[tuple[Loc, str]]
 
-
-def find_unsupported_settings(inventory: Inventory) -> Violations:
+def find_unsupported_settings(inventory: Inventory) -> Iterator[Violation]:
     if inventory.tls.mode != "require":
         yield ("tls",), "two sites need tls: require"
     if version_tuple(inventory.versions.patroni) < (4, 1):
@@ -33,7 +32,7 @@ def find_unsupported_settings(inventory: Inventory) -> Violations:
         yield key, "without a limit, a standby that is down fills the source's disk"
 
 
-def find_pairing_errors(own: Inventory, peer: Inventory) -> Violations:
+def find_pairing_errors(own: Inventory, peer: Inventory) -> Iterator[Violation]:
     """Yield the reasons why `peer` cannot be taken for the other site of `own`."""
     back = peer.resolve_path(peer.site.peer) if peer.site else None
     if os.path.realpath(own.directory) == os.path.realpath(peer.directory):
@@ -49,7 +48,7 @@ def find_pairing_errors(own: Inventory, peer: Inventory) -> Violations:
         yield ("external_etcd",), f"is also used by {peer.path}: each site needs its own consensus store"
 
 
-def find_mismatches(own: Inventory, peer: Inventory) -> Violations:
+def find_mismatches(own: Inventory, peer: Inventory) -> Iterator[Violation]:
     theirs = _shared_settings(peer)
     for key, value in _shared_settings(own).items():
         if value != theirs[key]:

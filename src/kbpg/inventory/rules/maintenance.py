@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
-from kbpg.inventory.document import Loc
 from kbpg.inventory.maintenance import TASKS, TIMER_MINUTES
 from kbpg.inventory.model import Inventory
+from kbpg.inventory.rules.registry import Violation, rule
 
-Violations = Iterator[tuple[Loc, str]]
 MIN_OPEN_MINUTES = 2 * TIMER_MINUTES
 
 
-def check_maintenance(inventory: Inventory) -> Violations:
+@rule("db", "proxies", "maintenance")
+def check_maintenance(inventory: Inventory) -> Iterator[Violation]:
     """The timer must fire before the margin, and no default may cause an outage."""
     section = inventory.maintenance
     if section is None:
@@ -32,7 +32,7 @@ def check_maintenance(inventory: Inventory) -> Violations:
         )
 
 
-def check_windows_of_sites(own: Inventory, peer: Inventory) -> Violations:
+def check_windows_of_sites(own: Inventory, peer: Inventory) -> Iterator[Violation]:
     if own.maintenance is None or peer.maintenance is None:
         return
     if window := own.maintenance.first_overlap(peer.maintenance, datetime.now(UTC)):

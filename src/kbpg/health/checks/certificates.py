@@ -1,0 +1,173 @@
+"""Health checks for the expiry of certificates."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+from kbpg.credentials.certificate_store import WARN_BEFORE, certificate_file_name
+from kbpg.engine.model import CONTROLLER
+from kbpg.health.check import Check, Observation
+from kbpg.health.checks.access import expiring_client_certificates
+from kbpg.health.finding import Severity
+from kbpg.health.snapshot import Snapshot
+from kbpg.inventory.hosts import Host
+from kbpg.inventory.types import CA, CLIENT
+from kbpg.services.files import FileFact
+from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE, host_tls_path
+
+if TYPE_CHECKING:
+    from cryptography import x509
+
+
+def check_certificate_expiry(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the certificates that have expired or expire within `WARN_BEFORE`, by the controller's clock.
+
+    A certificate that expires together with its CA is reported with the CA, since renewing it would not extend it.
+    """
+    if snapshot.taken is None:
+        return
+    now = datetime.fromtimestamp(snapshot.taken, UTC)
+    yield from expiring_client_certificates(snapshot, now)
+    ends = certificate_expiry_times(snapshot)
+    last = ends.get(CA)
+    bound = last is not None and last - now < WARN_BEFORE
+    if last is not None and bound:
+        yield _report_ca_expiry(snapshot, last, now)
+    late = {name: end for name, end in ends.items() if name != CA and end - now < WARN_BEFORE}
+    for name, end in late.items():
+        if bound and end == last:
+            continue
+        if name == CLIENT:
+            yield _report_client_certificate_expiry(snapshot, end, now)
+        else:
+            yield _report_host_certificate_expiry(snapshot, snapshot.inventory.host(name), end, now)
+
+
+def certificate_expiry_times(snapshot: Snapshot) -> dict[str, datetime]:
+    """Return the expiry times of the CA certificate (`CA`), kbpg's client certificate (`CLIENT`) and each host's.
+
+    Certificates that could not be read, or were only just generated in memory, are omitted.
+    """
+    found = {CA: _ca_expiry(snapshot), CLIENT: _client_certificate_expiry(snapshot)}
+    for host in snapshot.connected_hosts:
+        path = host_tls_path(snapshot.context, host, HOST_CERTIFICATE_FILE)
+        shown = snapshot.facts.get_or_none(FileFact(path), host.name)
+        found[host.name] = _parse_certificate_expiry(shown.text) if shown and shown.text else None
+    return {name: end for name, end in found.items() if end is not None}
+
+
+def _report_host_certificate_expiry(
+    snapshot: Snapshot, host: Host, ends: datetime, now: datetime
+) -> Observation:
+    own = snapshot.inventory.tls.certificates
+    return Observation(
+        host.name,
+        f"{host_tls_path(snapshot.context, host, HOST_CERTIFICATE_FILE)} {_describe_expiry(ends, now)}",
+        (f"issued by your own CA: first put a new certificate into {own}",) if own else (),
+        "{kbpg} apply-all" if own else "",
+        severity=_expiry_severity(snapshot, ends, now),
+    )
+
+
+def _report_client_certificate_expiry(snapshot: Snapshot, ends: datetime, now: datetime) -> Observation:
+    """Report kbpg's client certificate. If the user supplies the certificates, only the user can renew it."""
+    file, directory = certificate_file_name(CLIENT), _certificate_directory(snapshot)
+    own = snapshot.inventory.user_certificates_path is not None
+    return Observation(
+        CONTROLLER,
+        f"{directory}/{file} {_describe_expiry(ends, now)}",
+        remedy=f"put a new {file} and its key into {directory}" if own else "",
+        why="once it has expired, Patroni rejects kbpg's requests: no switchover, restart, reinit or setting change",
+        severity=_expiry_severity(snapshot, ends, now),
+        subject=file,
+    )
+
+
+def _report_ca_expiry(snapshot: Snapshot, ends: datetime, now: datetime) -> Observation:
+    """Report the CA certificate. Clients must receive its replacement before it expires."""
+    file, directory = certificate_file_name(CA), _certificate_directory(snapshot)
+    if snapshot.inventory.user_certificates_path is not None:
+        remedy = f"add the new CA to {directory}/{file}, then {{kbpg}} apply-all; see docs/tls.md for the next steps"
+    else:
+        remedy = "{kbpg} credentials replace-ca"
+    return Observation(
+        CONTROLLER,
+        f"the CA certificate {directory}/{file} {_describe_expiry(ends, now)}",
+        ("the certificates that it issued expire with it: credentials renew-tls does not help",),
+        remedy,
+        "once it has expired, clients and the cluster's services trust none of the cluster's certificates, and "
+        "plan and apply-all refuse to run",
+        severity=_expiry_severity(snapshot, ends, now),
+        subject=file,
+    )
+
+
+def _expiry_severity(snapshot: Snapshot, ends: datetime, now: datetime) -> Severity:
+    """Return critical only if the certificate has expired and TLS is in use."""
+    late = ends <= now and snapshot.inventory.tls.mode != "off"
+    return Severity.CRITICAL if late else Severity.WARNING
+
+
+def _describe_expiry(ends: datetime, now: datetime) -> str:
+    if ends <= now:
+        return f"expired on {ends:%Y-%m-%d}"
+    return f"expires on {ends:%Y-%m-%d}, in {(ends - now).days} days"
+
+
+def _certificate_directory(snapshot: Snapshot) -> str:
+    return str(snapshot.inventory.user_certificates_path or snapshot.inventory.pki_path)
+
+
+def _client_certificate_expiry(snapshot: Snapshot) -> datetime | None:
+    """Return when the controller's client certificate expires, or None if it was only just generated in memory."""
+    pki = snapshot.context.pki
+    made = certificate_file_name(CLIENT) in pki.fresh
+    return None if made else _parse_certificate_expiry(pki.client.certificate.decode("ascii", "replace"))
+
+
+def _ca_expiry(snapshot: Snapshot) -> datetime | None:
+    """Return when the CA expires. In a bundle, take the first expiry among the issuers of certificates in use."""
+    pki = snapshot.context.pki
+    if certificate_file_name(CA) in pki.fresh:
+        return None
+    found = list(_parse_pem_certificates(pki.ca))
+    if len(found) > 1:
+        from kbpg.credentials.certificates.parsing import is_issued_by  # imports cryptography
+
+        leaves = (pki.client, *pki.hosts.values())
+        used = [each for leaf in leaves for each in _parse_pem_certificates(leaf.certificate)]
+        found = [
+            root for root in found if any(each != root and is_issued_by(each, root) for each in used)
+        ] or found
+    return min((each.not_valid_after_utc for each in found), default=None)
+
+
+def _parse_certificate_expiry(text: str) -> datetime | None:
+    """Return when a PEM certificate expires, or None if it cannot be parsed (`drift` reports that)."""
+    return next((each.not_valid_after_utc for each in _parse_pem_certificates(text.encode())), None)
+
+
+def _parse_pem_certificates(pem: bytes) -> Iterator[x509.Certificate]:
+    from kbpg.credentials.certificates.parsing import (
+        UnusablePemError,  # imports cryptography
+        parse_certificates,  # imports cryptography
+    )
+
+    try:
+        yield from parse_certificates(pem)
+    except UnusablePemError:
+        return
+
+
+CERTIFICATE_CHECKS = (
+    Check(
+        "certificate-expires",
+        "a certificate has expired or expires soon",
+        Severity.WARNING,
+        "once it has expired, the cluster's services and clients that verify it can no longer connect",
+        "{kbpg} credentials renew-tls",
+        check_certificate_expiry,
+    ),
+)

@@ -1,0 +1,70 @@
+"""Rules for the versions of the components, and for their package sources."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kbpg.inventory.document import version_tuple
+from kbpg.inventory.model import Inventory
+from kbpg.inventory.rules.registry import Violation, find_duplicates, rule
+
+
+@rule("build.apt_sources")
+def check_apt_sources(inventory: Inventory) -> Iterator[Violation]:
+    yield from find_duplicates(("build", "apt_sources"), (each.name for each in inventory.build.apt_sources))
+
+
+SUPPORTED_POSTGRESQL = (16, 17, 18, 19)
+OLDEST_COMPONENTS = {
+    17: {"pgvector": "0.7.4"},
+    18: {"pgvector": "0.8.1", "patroni": "4.0.7"},
+    19: {"pgvector": "0.8.6", "patroni": "4.1.6", "pgbackrest": "2.60.0"},
+}
+"""By major version of PostgreSQL: the oldest versions that support it, by their key under `versions`."""
+OLDEST_PATRONI = "3.3.6"
+"""The oldest version that kbpg installs. tests/patroni runs every release since."""
+
+FIXED_HNSW = (0, 8, 2)
+"""pgvector 0.6.0 to 0.8.1 overflow a buffer in parallel HNSW builds (CVE-2026-3172), fixed in 0.8.2."""
+
+
+@rule()
+def check_postgresql_version(inventory: Inventory) -> Iterator[Violation]:
+    version = inventory.versions.postgresql
+    if version not in SUPPORTED_POSTGRESQL:
+        yield ("versions", "postgresql"), f"expected 16, 17, 18 or 19, got {version}"
+
+
+@rule("versions.postgresql")
+def check_components_support_postgresql(inventory: Inventory) -> Iterator[Violation]:
+    major = inventory.versions.postgresql
+    for key, oldest in OLDEST_COMPONENTS.get(major, {}).items():
+        if key == "pgbackrest" and not inventory.backup:
+            continue
+        version = getattr(inventory.versions, key)
+        if version_tuple(version) < version_tuple(oldest):
+            yield ("versions", key), f"expected {oldest} or newer for PostgreSQL {major}, got {version}"
+
+
+@rule()
+def check_patroni_version(inventory: Inventory) -> Iterator[Violation]:
+    text = inventory.versions.patroni
+    if version_tuple(text) < version_tuple(OLDEST_PATRONI):
+        yield ("versions", "patroni"), f"expected {OLDEST_PATRONI} or newer, got {text}"
+    elif version_tuple(text)[0] > 4:
+        yield (
+            ("versions", "patroni"),
+            f"expected 3.3 or 4.x, got {text}: newer versions are not supported and may lack Raft",
+        )
+
+
+@rule("versions.pgvector", "postgresql.parameters.max_parallel_maintenance_workers")
+def check_parallel_hnsw_builds(inventory: Inventory) -> Iterator[Violation]:
+    workers = inventory.postgresql.parameters.get("max_parallel_maintenance_workers")
+    version = inventory.versions.pgvector
+    if workers is not None and str(workers) != "0" and (0, 6) <= version_tuple(version) < FIXED_HNSW:
+        yield (
+            ("postgresql", "parameters", "max_parallel_maintenance_workers"),
+            f"must stay 0 with pgvector {version}: before 0.8.2 parallel HNSW builds overflow a buffer "
+            "(CVE-2026-3172)",
+        )

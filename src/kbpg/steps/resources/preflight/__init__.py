@@ -1,0 +1,1 @@
+"""Preflight checks: the requirements that a host must meet before kbpg changes anything on it."""

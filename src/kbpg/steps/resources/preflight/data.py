@@ -1,0 +1,219 @@
+"""Preflight checks of a db host's data directory, and of what is fixed once the cluster is initialized."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from kbpg.engine.facts import Facts, NotKnown
+from kbpg.inventory.model import Inventory
+from kbpg.services.data_directory import (
+    DataFact,
+    Ownership,
+    check_data_ownership,
+    describe_identifier_mismatch,
+    inspection_commands,
+    ownership_record_path,
+    parse_json_object,
+)
+from kbpg.services.docker import LABEL_SPEC
+from kbpg.services.files import FileFact
+from kbpg.services.layout import CONTAINER_DATA_PATH, PATRONI, Layout
+from kbpg.services.patroni import NodeFact
+from kbpg.steps.resources.adoption import AdoptionCheck, directory_contains, mount_sources
+from kbpg.steps.resources.identity import immutable_ports, is_adoption_in_progress
+from kbpg.steps.resources.preflight.subject import PreflightProblem, PreflightSubject
+
+ADOPT_COMMAND = "kbpg apply-all --adopt"
+"""The command that takes over a cluster that kbpg did not create."""
+
+
+def data_directory_fact(inventory: Inventory) -> DataFact:
+    return DataFact(Layout(inventory.cluster.base_dir).data_mount)
+
+
+def cluster_record_fact(inventory: Inventory) -> FileFact:
+    return FileFact(ownership_record_path(inventory.cluster.base_dir))
+
+
+def is_in_initialized_cluster(subject: PreflightSubject) -> bool:
+    """Return whether this host belongs to an initialized cluster: its record has a system identifier.
+
+    A proxy has no record, so that of any db host counts. A new db host still has to be installed.
+    """
+    records = subject.get_fact_by_host(cluster_record_fact(subject.inventory), db=True)
+    if subject.host.role == "db":
+        records = {name: record for name, record in records.items() if name == subject.host.name}
+    return any(record and Ownership.from_record(record.text).system_identifier for record in records.values())
+
+
+def check_data_directory(subject: PreflightSubject) -> PreflightProblem | None:
+    """The data directory is empty or belongs to this cluster."""
+    inventory = subject.inventory
+    if subject.is_excluded(subject.host.name):
+        return None
+    seen = subject.get_fact(data_directory_fact(inventory))
+    found = subject.get_fact(cluster_record_fact(inventory))
+    record = Ownership.from_record(found.text if found else None)
+    why = check_data_ownership(seen, record, inventory.cluster.name, inventory.versions.postgresql)
+    namespace = parse_json_object(found.text if found else None).get("namespace")
+    if why is None and seen.present and namespace != inventory.cluster.namespace:
+        return PreflightProblem(
+            "cluster.namespace differs from the one that this node uses; a node in another one would "
+            "become a second primary",
+            f"set cluster.namespace: {namespace or 'null'}",
+        )
+    if why is None:
+        if is_partly_adopted(subject) and subject.context is not None and not subject.adopting:
+            hint = f"run {ADOPT_COMMAND} to finish the adoption"
+            return PreflightProblem("the cluster is only partly adopted", hint)
+        return None
+    if seen.version.isdecimal() and not check_data_ownership(
+        seen, record, inventory.cluster.name, int(seen.version)
+    ):
+        return PreflightProblem(
+            why,
+            f"set versions.postgresql: {seen.version}; to change the major version of the data, run kbpg upgrade",
+        )
+    looks = inspection_commands(seen, inventory.images.pgvector)
+    detail = (
+        ("to inspect it without changing it, run on the host:", *(f"  {line}" for line in looks))
+        if looks
+        else ()
+    )
+    leave = "kbpg will not touch this data: move it elsewhere, or choose another cluster.base_dir"
+    if not (subject.context and has_unrecorded_data(inventory, subject.facts, subject.host.name)):
+        return PreflightProblem(why, leave, detail)
+    proof = AdoptionCheck(subject.context, subject.facts)
+    if not (proof.has_primary or subject.adopting):
+        return PreflightProblem(why, leave, detail)
+    if doubts := proof.find_obstacles(subject.host.name):
+        hint = f"{leave}; or fix what prevents its adoption (docs/adopting.md)"
+        return PreflightProblem(
+            why, hint, ("the cluster cannot be adopted:", *(f"  {line}" for line in doubts), *detail)
+        )
+    if subject.adopting:
+        return None
+    return PreflightProblem(
+        why, f"this cluster is running: {ADOPT_COMMAND} takes it over, one node at a time (docs/adopting.md)"
+    )
+
+
+def is_partly_adopted(subject: PreflightSubject) -> bool:
+    found = subject.facts.get_or_none(cluster_record_fact(subject.inventory), subject.host.name)
+    return is_adoption_in_progress(parse_json_object(found.text if found else None))
+
+
+def has_unrecorded_data(inventory: Inventory, facts: Facts, host: str) -> bool:
+    """Return whether the host is known to have data whose only problem is that it has no cluster record."""
+    seen = facts.get_or_none(data_directory_fact(inventory), host)
+    if seen is None or not seen.present:
+        return False
+    try:
+        found = facts.get(cluster_record_fact(inventory), host)
+    except NotKnown:
+        return False
+    if Ownership.from_record(found.text if found else None).cluster:
+        return False
+    ours = Ownership(inventory.cluster.name, "")
+    return check_data_ownership(seen, ours, inventory.cluster.name, inventory.versions.postgresql) is None
+
+
+def check_system_identifiers(subject: PreflightSubject) -> PreflightProblem | None:
+    """All db hosts have the same system identifier."""
+    inventory = subject.inventory
+    states = subject.get_fact_by_host(data_directory_fact(inventory), db=True)
+    records = subject.get_fact_by_host(cluster_record_fact(inventory), db=True)
+    identifiers = {}
+    for host in inventory.db:
+        state, record = states.get(host.name), records.get(host.name)
+        found = {
+            state.system_identifier if state else "",
+            Ownership.from_record(record.text).system_identifier if record else "",
+        }
+        identifiers[host.name] = frozenset(found - {""})
+    why = describe_identifier_mismatch(subject.host.name, identifiers)
+    if why is None:
+        return None
+    return PreflightProblem(
+        f"{why}: all db hosts must have the same cluster's data",
+        f"determine which data is correct; kbpg will not touch {data_directory_fact(inventory).mount}",
+    )
+
+
+def patroni_node_fact(inventory: Inventory) -> NodeFact:
+    return NodeFact(inventory.ports.patroni)
+
+
+def check_majority_has_data(subject: PreflightSubject) -> PreflightProblem | None:
+    """A recorded cluster has a primary, or a majority of the db hosts have its data.
+
+    A majority of empty hosts would form a quorum without those that have the data. If there is a primary, they only
+    clone it. Hosts whose state is unknown do not count as empty.
+    """
+    inventory = subject.inventory
+    records = subject.get_fact_by_host(cluster_record_fact(inventory), db=True).values()
+    recorded = {Ownership.from_record(record.text).system_identifier for record in records if record} - {""}
+    nodes = subject.get_fact_by_host(patroni_node_fact(inventory), db=True).values()
+    if not recorded or any(node.is_primary and node.system_identifier in recorded for node in nodes):
+        return None
+    states = subject.get_fact_by_host(data_directory_fact(inventory), db=True)
+    states = {name: state for name, state in states.items() if not inventory.topology.is_replica_only(name)}
+    without = [name for name, state in states.items() if state.system_identifier not in recorded]
+    holding = [name for name in states if name not in without]
+    if 2 * len(without) < len(inventory.topology.voters):
+        return None
+    options = " ".join(f"--without {name}" for name in without)
+    path = ownership_record_path(inventory.cluster.base_dir)
+    return PreflightProblem(
+        f"there is no primary, and {', '.join(without)} {'has' if len(without) == 1 else 'have'} no data of the "
+        f"recorded cluster (system identifier {'/'.join(sorted(recorded))}): a majority of the db hosts must have it",
+        f"bring back the hosts with the data, or run `kbpg consensus rebuild {options}` and then kbpg again to "
+        "clone the empty hosts"
+        if holding
+        else f"bring back the hosts with the data; to create a new, empty cluster, remove {path} on every db host",
+    )
+
+
+def check_immutable_settings(subject: PreflightSubject) -> PreflightProblem | None:
+    """Settings that cannot change after initialization still have their recorded values."""
+    inventory = subject.inventory
+    found = subject.facts.get_or_none(cluster_record_fact(inventory), subject.host.name)
+    differing = _describe_changed_ports(inventory, parse_json_object(found.text if found else None))
+    containers = subject.facts.get_or_none(subject.needs.containers, subject.host.name) or {}
+    mount = data_directory_fact(inventory).mount
+    if PATRONI in containers and (source := _data_mount_source(containers[PATRONI], mount)) != mount:
+        base = source.removesuffix(Layout("").data_mount) or "unknown"
+        differing.insert(0, f"cluster.base_dir: recorded {base}, inventory has {inventory.cluster.base_dir}")
+    if not differing:
+        return None
+    return PreflightProblem(
+        f"{'; '.join(differing)}: cannot be changed after the cluster is created",
+        "restore the recorded value in the inventory",
+    )
+
+
+def _data_mount_source(container: Mapping[str, Any], mount: str) -> str:
+    """Return the host directory that the container mounts for data; "" if there is none.
+
+    A container that was started by hand may mount it at another path, or mount a parent directory.
+    """
+    if LABEL_SPEC not in ((container.get("Config") or {}).get("Labels") or {}) and any(
+        directory_contains(source, mount) for source in mount_sources(container)
+    ):
+        return mount
+    binds = (container.get("HostConfig") or {}).get("Binds") or []
+    mounts = [bind.split(":") for bind in binds]
+    return next((parts[0] for parts in mounts if parts[1:2] == [CONTAINER_DATA_PATH]), "")
+
+
+def _describe_changed_ports(inventory: Inventory, record: Mapping[str, Any]) -> list[str]:
+    """Return the ports that differ from the record. Records from older kbpg versions have no ports."""
+    recorded = record.get("ports")
+    if not isinstance(recorded, dict):
+        return []
+    return [
+        f"ports.{name}: recorded {recorded[name]}, inventory has {port}"
+        for name, port in immutable_ports(inventory).items()
+        if name in recorded and recorded[name] != port
+    ]
