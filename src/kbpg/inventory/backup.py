@@ -152,10 +152,6 @@ class Repository(Section):
         return self.type != "host"
 
 
-KEY_ALIASES = {"prove_every": "restore_test_every"}
-"""Former names of keys under `backup:`, which remain valid."""
-
-
 class Backup(Section):
     """Backup repositories, schedule and retention."""
 

@@ -16,8 +16,8 @@ from pydantic import ValidationError
 from kbpg.common.errors import InventoryError, describe_os_error
 from kbpg.common.local import DEFAULT_INVENTORY, expand_tilde, format_kbpg_command
 from kbpg.common.text import escape_unprintable
+from kbpg.compat.inventory_keys import resolve_key_aliases
 from kbpg.inventory import document
-from kbpg.inventory.backup import KEY_ALIASES
 from kbpg.inventory.document import (
     DocumentError,
     InventoryProblem,
@@ -326,7 +326,7 @@ def _parse_mapping(data: bytes | str) -> tuple[Node | None, list[InventoryProble
             else "expected keys and values such as cluster:, db: and proxies:"
         )
         return None, [InventoryProblem(1, (), what)]
-    return root, problems + _resolve_key_aliases(root)
+    return root, problems + resolve_key_aliases(root)
 
 
 def _add_shared_file(sources: Sources, path: Path, unsaved: Unsaved) -> list[InventoryProblem]:
@@ -352,20 +352,6 @@ def _add_shared_file(sources: Sources, path: Path, unsaved: Unsaved) -> list[Inv
             assert isinstance(section, dict)  # noqa: S101 (the key is in it)
             section[loc[-1]] = node.value = str(Path(name).parent / node.value)
     return problems + merge_shared(sources.root, shared)
-
-
-def _resolve_key_aliases(root: Node) -> list[InventoryProblem]:
-    """Give aliased keys their current names, in place. Return an error for each key that is set under both."""
-    section, problems = root.children.get("backup"), []
-    for alias, key in KEY_ALIASES.items():
-        if section and isinstance(section.value, dict) and alias in section.value:
-            node, value = section.children.pop(alias), section.value.pop(alias)
-            if key in section.value:
-                text = f"is the former name of {key}, which is also set: remove one of them"
-                problems.append(InventoryProblem(node.line, ("backup", alias), text))
-            else:
-                section.children[key], section.value[key] = node, value
-    return problems
 
 
 def _build_partial_inventory(value: Any, wrong: list[Loc]) -> Inventory | None:

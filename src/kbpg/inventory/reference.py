@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
 
-from kbpg.inventory.backup import KEY_ALIASES
+from kbpg.compat.inventory_keys import KEY_ALIASES
 from kbpg.inventory.document import format_exact_size
 from kbpg.inventory.model import DEFAULT_PRESET, PRESETS, Inventory
 from kbpg.inventory.prediction import predict_recovery_times

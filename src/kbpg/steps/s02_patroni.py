@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from kbpg.compat.node_scripts import RemovedFormerScripts
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Rollout, Stage, on_each
@@ -34,7 +35,6 @@ from kbpg.steps.resources.certificate_names import HaproxyServerNames
 from kbpg.steps.resources.databases import Role
 from kbpg.steps.resources.early_repair import EarlyRepair
 from kbpg.steps.resources.files import File
-from kbpg.steps.resources.former_scripts import RemovedFormerScripts
 from kbpg.steps.resources.identity import (
     HostClaim,
     NotBlockedByPreRestoreData,

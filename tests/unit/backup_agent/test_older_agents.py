@@ -2,6 +2,7 @@
 
 import functools
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ from tests.fakes.agent_replies import COMMIT
 from tests.fakes.local_agent import LocalHost
 
 import kbpg
+from kbpg.capabilities.backup.services import pgbackrest
 from kbpg.capabilities.backup.services.agent import call_agent, run_job
 from kbpg.common.errors import HostError
 from kbpg.on_host.backup import messages
@@ -68,6 +70,11 @@ def recover(copy, sources, plan, progress):
 restoring.choose_intact_backup = lambda sources, choose: choose()
 restoring.recover = recover
 sys.exit(commands.main())
+"""
+PRINT_AGENT_ZIP = """
+import sys
+from kbpg.backup.services.pgbackrest import _agent_zip
+sys.stdout.buffer.write(_agent_zip())
 """
 
 
@@ -156,3 +163,24 @@ def test_a_missing_command_or_field_asks_for_apply_all(install, release, message
         call_agent(install(release), message)
     assert caught.value.hint == "kbpg apply-all"
     assert not isinstance(caught.value, AgentFailed)
+
+
+def launch(directory, launcher, agent_zip):
+    """Return the status and the error of a command that the agent itself refuses. No installed kbpg is visible."""
+    (directory / pgbackrest.AGENT_LAUNCHER).write_bytes(launcher)
+    (directory / pgbackrest.AGENT_ZIP).write_bytes(agent_zip)
+    argv = [sys.executable, "-I", "-S", directory / pgbackrest.AGENT_LAUNCHER, "remove", "a b"]
+    done = subprocess.run(argv, env={"TMPDIR": str(directory)}, capture_output=True, text=True, check=False)
+    return done.returncode, done.stderr
+
+
+@pytest.mark.parametrize("release", ["60160ab", "98a6183b", "bced4ff0"])
+def test_the_launcher_and_the_zip_file_can_be_replaced_in_either_order(source_of, tmp_path, release):
+    source = source_of(release)
+    old_launcher = (source.parent / "templates/backup/backup.py").read_bytes()
+    old_zip = subprocess.check_output(
+        [sys.executable, "-c", PRINT_AGENT_ZIP], env={"PYTHONPATH": str(source)}
+    )
+    refused = (1, "'a b' is not the name of a copy\n")
+    assert launch(tmp_path, old_launcher, pgbackrest._agent_zip()) == refused
+    assert launch(tmp_path, pgbackrest.read_script(pgbackrest.AGENT_LAUNCHER), old_zip) == refused

@@ -40,10 +40,13 @@ LAYERS = (
     "__main__",
 )
 """Lowest first. A layer imports only itself and the layers below it."""
+RELEASES = ("76ffc42", "1d8b9d5", "60160ab", "98a6183b", "bced4ff0")
 MODULES = {
     ".".join(path.relative_to(SOURCE.parent).with_suffix("").parts).removesuffix(".__init__"): path
     for path in SOURCE.rglob("*.py")
 }
+COMPAT = [module for module, path in MODULES.items() if path.parent == SOURCE / "compat"]
+"""Not a layer: each module takes the rank of the highest layer that it imports."""
 
 
 @cache
@@ -69,8 +72,14 @@ def rank(name):
     return next((index for index, layer in enumerate(LAYERS) if f"{name}.".startswith(f"{layer}.")), -1)
 
 
+def module_rank(module, prefix):
+    if module in COMPAT:
+        return max((module_rank(target, prefix) for target in imports(module)), default=0)
+    return rank(re.sub(prefix, "", module))
+
+
 def upward_imports(modules, prefix):
-    ranks = {module: rank(re.sub(prefix, "", module)) for module in MODULES}
+    ranks = {module: module_rank(module, prefix) for module in MODULES}
     return [
         f"{module} -> {target}"
         for module in modules
@@ -80,7 +89,7 @@ def upward_imports(modules, prefix):
 
 
 def test_every_module_belongs_to_a_layer():
-    assert {rank(module.removeprefix("kbpg.")) for module in MODULES.keys() - {"kbpg"}} == set(
+    assert {module_rank(module, r"^kbpg\.") for module in MODULES.keys() - {"kbpg"}} == set(
         range(len(LAYERS))
     )
 
@@ -92,6 +101,12 @@ def test_no_module_imports_a_higher_layer():
 def test_a_capabilitys_subpackages_are_ordered_like_the_layers_of_the_same_name():
     modules = [module for module in MODULES if module.startswith("kbpg.capabilities.")]
     assert upward_imports(modules, r"^kbpg\.(capabilities\.\w+\.)?") == []
+
+
+def test_each_compat_module_names_a_release_that_needs_it():
+    for module in COMPAT:
+        docstring = ast.get_docstring(ast.parse(MODULES[module].read_text(encoding="utf-8"))) or ""
+        assert any(release in docstring for release in RELEASES), module
 
 
 def test_there_are_no_import_cycles():

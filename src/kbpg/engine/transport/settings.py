@@ -13,6 +13,7 @@ from typing import Protocol
 
 from kbpg.common.errors import Unreachable
 from kbpg.common.local import current_username, home_directory
+from kbpg.compat.known_hosts import former_key_name
 from kbpg.engine.transport import ssh_config
 from kbpg.engine.transport.ssh_config import ConfigError, ConfigFiles, SshOptions, expand_path
 from kbpg.inventory.hosts import Ssh
@@ -341,7 +342,7 @@ def _build_target(name: str, alias: str, settings: Ssh, said: SshOptions) -> Tar
         jumps=_configured_jump_hosts(name, settings, said, values),
         known_hosts=_known_hosts_files(settings, said),
         key_name=key_alias.lower() if key_alias else by_place,
-        old_key_name=f"[{key_alias.lower()}]:{port}" if key_alias and port != 22 else None,
+        old_key_name=former_key_name(key_alias, port),
         connect_timeout=settings.connect_timeout,
         sudo=settings.sudo,
         pinned=settings.fingerprints,

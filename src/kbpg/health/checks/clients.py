@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
+from kbpg.compat.running_nodes import LOGIN_IN_LOG_PREFIX
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import NO_SINGLE_PRIMARY, Check, Observation
 from kbpg.health.checks.sessions import sessions_on
@@ -48,11 +49,10 @@ def check_leaked_session_state(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 _MISSING_STATEMENT_PATTERN = re.compile(
-    r"\d[^[]*\[(?P<pid>\d+)\] (\(client backend\)|(?P<user>[^@\s]+)@(?P<database>\S+)) (?P<application>[^\t]*)[\t ]"
+    rf"\d[^[]*\[(?P<pid>\d+)\] (\(client backend\)|{LOGIN_IN_LOG_PREFIX}) (?P<application>[^\t]*)[\t ]"
     r'ERROR:  prepared statement "((?P<pdo>pdo_stmt_\w+)|_pg3_\d+|a\d+)" does not exist'
 )
-"""A log line with kbpg's log_line_prefix, or that of earlier releases. The statement names are those of PHP's PDO,
-psycopg (before 3.2, or with an older libpq) and Rails."""
+"""The statement names are those of PHP's PDO, psycopg (before 3.2, or with an older libpq) and Rails."""
 
 
 def check_unknown_prepared_statements(snapshot: Snapshot) -> Iterable[Observation]:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from kbpg.common.errors import Refused
 from kbpg.common.parallel import parallel_map
 from kbpg.common.phases import Begins, Phase, Progress
+from kbpg.compat.running_nodes import safe_without_guard
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactsByHost, NotKnown
 from kbpg.engine.model import Change, Resource, Runtime, Want
@@ -193,12 +194,11 @@ def prepare_empty_store(runtime: Runtime, chosen: str, *, reset: bool) -> None:
 
 
 def _nodes_to_stop(runtime: Runtime, names: list[str], always: Collection[str]) -> list[str]:
-    """A node that an earlier kbpg started has no guard. It is safe only if it is the primary, or follows it."""
+    """Return the nodes in `always`, and those that could promote themselves when the store is empty."""
     node = NodeFact(runtime.context.inventory.ports.patroni)
     facts = runtime.refresh_facts(dict.fromkeys(names, (DB_CONTAINERS, node)))
     statuses = {name: status for name in names if (status := facts.get_or_none(node, name))}
-    serving = any(each.is_primary for each in statuses.values())
-    safe = {name for name, each in statuses.items() if serving and (each.is_primary or each.receiving)}
+    safe = safe_without_guard(statuses)
     try:
         containers = {n: found for n in names if (found := facts.get(DB_CONTAINERS, n).get(PATRONI))}
     except NotKnown as error:

@@ -30,6 +30,7 @@ from kbpg.cli.session import read_context
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.common.errors import ConnectionLost, KbpgError, Refused, UsageError
 from kbpg.common.text import escape_unprintable
+from kbpg.compat.backup_agent import NO_LARGE_OBJECTS_WARNING
 from kbpg.credentials.model import all_secrets
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
@@ -41,10 +42,6 @@ from kbpg.services.layout import repository_path
 from kbpg.steps.resources.ownership import repair_service_file_owners
 
 app = command_with_subcommands()
-OUTDATED_AGENT = (
-    "warning: the hosts' backup agent is outdated, and restored no large objects; "
-    "if the rows refer to any, run kbpg apply-all and restore again"
-)
 COPY_KEPT = (
     "the restored copy is kept: a restore with the same --to reuses it, kbpg restore discard removes it"
 )
@@ -387,7 +384,7 @@ def _load_partial_restore(
     target = loaded.target
     rows = loaded.rows
     if part and loaded.large_objects is None:
-        console.log_line(OUTDATED_AGENT, Style.WARNING)
+        console.log_line(NO_LARGE_OBJECTS_WARNING, Style.WARNING)
     if options.json:
         names = {"database": database if part else target, "schema": target if part else None}
         related = {

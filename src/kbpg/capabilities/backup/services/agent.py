@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from kbpg.capabilities.backup.services.pgbackrest import AGENT_LAUNCHER, CONTAINER_CONFIG_DIR
-from kbpg.common.errors import HostError
+from kbpg.compat.backup_agent import AnyReleaseAgentClient
 from kbpg.credentials import scram
 from kbpg.on_host.backup.catalog import format_time
 from kbpg.on_host.backup.messages import (
@@ -24,14 +23,13 @@ from kbpg.on_host.backup.messages import (
     WaitForJob,
 )
 from kbpg.on_host.backup.planner import Target
-from kbpg.on_host.codec import FormatError
-from kbpg.on_host.protocol import UNKNOWN_COMMAND, Failure, Reply, Request
-from kbpg.services.agent_client import AgentClient, AgentFailed
+from kbpg.on_host.protocol import Failure, Reply
+from kbpg.services.agent_client import AgentFailed
 from kbpg.services.layout import PGBACKREST, POOLER_USER, REPLICATION_USER, REWIND_USER
 
 if TYPE_CHECKING:
     from kbpg.credentials.model import Credentials
-    from kbpg.engine.transport.host import Output, Writer
+    from kbpg.engine.transport.host import Writer
 
 RELATIVE_REUSE = 3600.0
 """Seconds for which repeating a relative target such as `10m` still means the same point in time."""
@@ -39,39 +37,15 @@ OnProgress = Callable[[str, float], None]
 """Receives a job's phase and its percentage."""
 
 
-class BackupAgentClient(AgentClient):
-    """The backup agent stays on its host, and is that of an older kbpg until `apply-all` replaces it."""
-
+class BackupAgentClient(AnyReleaseAgentClient):
     def __init__(self, host: Writer, container: str = PGBACKREST) -> None:
         launcher = f"{CONTAINER_CONFIG_DIR}/{AGENT_LAUNCHER}"
         super().__init__("backup agent", host, ["docker", "exec", "-i", container, "python3", launcher])
 
-    def handle_missing_reply(self, request: Request[Reply], output: Output) -> Reply:
-        """An older agent prints nothing for None, and reports a failure only on standard error."""
-        if output.ok:
-            return self.parse_reply(type(request), None)
-        lines = (output.stderr.strip() or output.stdout.strip()).splitlines()
-        message = lines[-1] if lines else "the backup agent was killed"
-        if UNKNOWN_COMMAND in message:
-            raise self._other_version_error()
-        raise self.failure_error(Failure(message))
-
     def failure_error(self, failure: Failure) -> AgentFailed:
-        """An older agent reports an `OSError` as Python prints it."""
-        file_error = r"\[Errno \d+\] ([^:]+): '([^']*)'( -> '[^']*')?"
-        message = re.sub(file_error, r'could not access "\2": \1', failure.message)
-        message = re.sub(r"\[Errno -?\d+\] ", "", message)
-        hint = failure.hint
-        if "Permission denied" in message:
-            hint = "kbpg diagnose repair restores file owners"
-        return super().failure_error(Failure(message, failure.detail, hint))
-
-    def invalid_reply_error(self, error: FormatError) -> HostError:
-        return self._other_version_error(str(error))
-
-    def _other_version_error(self, *detail: str) -> HostError:
-        message = "the backup agent is from another version of kbpg"
-        return HostError(self.host.name, message, detail=detail, hint="kbpg apply-all")
+        if "Permission denied" in failure.message:
+            failure = replace(failure, hint="kbpg diagnose repair restores file owners")
+        return super().failure_error(failure)
 
 
 def call_agent(host: Writer, request: BackupRequest[Reply], container: str = PGBACKREST) -> Reply:

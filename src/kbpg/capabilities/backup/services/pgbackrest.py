@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from kbpg.common.errors import CredentialsError
 from kbpg.common.secret import Secret
+from kbpg.compat.backup_agent import LAUNCHER_ENTRY_POINT
 from kbpg.credentials import storage
 from kbpg.credentials.model import BACKUP_KEY
 from kbpg.engine.facts import NotKnown, ShellFact
@@ -130,9 +131,8 @@ def read_script(name: str) -> bytes:
 @functools.cache
 def _agent_zip() -> bytes:
     """Return the agent as one file, so that it is replaced atomically. The same source gives the same bytes."""
-    # The launcher is a separate file, and may be from another release. Each release's imports this module.
-    entry_point = "kbpg/backup/agent/commands.py"
-    return build_agent_zip(agent, main=f"from {agent.__name__}.commands import main\n", main_file=entry_point)
+    main = f"from {agent.__name__}.commands import main\n"
+    return build_agent_zip(agent, main=main, main_file=LAUNCHER_ENTRY_POINT)
 
 
 def repository_config_digest(context: Context, host: Host) -> str:

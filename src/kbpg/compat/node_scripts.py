@@ -1,4 +1,4 @@
-"""Remove the scripts that earlier kbpg versions installed next to Patroni's configuration."""
+"""Remove the scripts that 76ffc42 to 98a6183b installed next to Patroni's configuration, in place of node.zip."""
 
 from __future__ import annotations
 
@@ -11,24 +11,15 @@ from kbpg.steps.resources.files import ListingFact
 
 FORMER_SCRIPTS = frozenset(
     {
-        "fence.py",
         "guard.py",
-        "node_checks.py",
-        "node_clock.py",
         "node_fencing.py",
         "node_hooks.py",
-        "node_leases.py",
         "node_monitor.py",
         "node_peer.py",
         "node_probes.py",
-        "node_raft.py",
-        "node_raft_log.py",
         "node_site.py",
         "node_site_hooks.py",
         "node_staleness.py",
-        "node_strict.py",
-        "node_timeline.py",
-        "node_tls.py",
         "replica_guard.py",
         "watchdog.py",
     }

@@ -1,7 +1,7 @@
-"""Translate the spellings of earlier releases, such as `restore --undo`, before the command line is parsed.
+"""Translate the spellings of 76ffc42 to 98a6183b, such as `restore --undo`, before the command line is parsed.
 
-The commands themselves define only the current spellings, so the help and shell completion show no others. `--limit`
-is the exception: it may precede the command's name, and is therefore a hidden global option (`options.py`).
+bced4ff0 accepts them too. The commands themselves define only the current spellings, so the help and shell completion
+show no others. `--limit` may precede the command's name, and is therefore a hidden global option (`cli/options.py`).
 """
 
 from __future__ import annotations
