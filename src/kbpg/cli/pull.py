@@ -24,6 +24,7 @@ from kbpg.cluster.records.snapshot import (
 )
 from kbpg.common.errors import KbpgError, Refused
 from kbpg.common.local import replace_file, sync_directory
+from kbpg.compat.inventory_record import redact_revisions
 from kbpg.engine.options import Options
 from kbpg.inventory.document import DocumentError
 from kbpg.inventory.edit import FileChange, write_all_or_none
@@ -44,7 +45,7 @@ def pull_inventory(
     ):
         if from_host:
             records.record = records.copies.from_host(from_host)
-            records.record.redact_revisions()
+            redact_revisions(records.record)
         revision = find_revision(records, number)
         local = records.snapshot
         differs = revision.settings != local.settings or local.is_reconstructed

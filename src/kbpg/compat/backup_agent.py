@@ -22,7 +22,10 @@ class AnyReleaseAgentClient(AgentClient):
     """Asks for `apply-all` if the agent lacks a command, or its reply lacks a field."""
 
     def handle_missing_reply(self, request: Request[Reply], output: Output) -> Reply:
-        """Up to 98a6183b, an agent prints nothing for None, and reports a failure only on standard error."""
+        """Up to 98a6183b, an agent prints nothing for None, and reports a failure only on standard error.
+
+        With any agent, that is also where Docker reports a stopped container.
+        """
         if output.ok:
             return self.parse_reply(type(request), None)
         lines = (output.stderr.strip() or output.stdout.strip()).splitlines()

@@ -84,7 +84,7 @@ def source_of(tmp_path_factory):
     def extract(release):
         if release == CURRENT:
             return Path(kbpg.__file__).parents[1]
-        argv = ["git", "-C", Path(__file__).parents[3], "archive", release, "src", "templates/backup"]
+        argv = ["git", "-C", Path(__file__).parents[3], "archive", release, "src", "templates"]
         archive = subprocess.run(argv, capture_output=True, check=False)
         if archive.returncode:
             pytest.skip("needs the Git history")

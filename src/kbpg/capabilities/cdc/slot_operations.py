@@ -13,6 +13,7 @@ from kbpg.cluster.patroni_change import patch_dynamic_config
 from kbpg.cluster.replicas import find_primary
 from kbpg.common.errors import HostError, NotConverged, Refused, UsageError
 from kbpg.common.parallel import awaited_pool
+from kbpg.compat.running_nodes import slots_patch_fact
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import POLL_INTERVAL, Runtime
 from kbpg.engine.transport import sql
@@ -22,10 +23,6 @@ from kbpg.services.sql_facts import RowsFact
 SETTLE_MARGIN = 30.0
 """Seconds, on top of two HA loop cycles, for every Patroni to act on a change to a slot."""
 _FEATURE = "logical-slots"
-_IS_PATCHED_QUERY = (
-    "select (pg_stat_file('/usr/local/share/kbpg/logical-slots.patch', true)).size is not null"
-)
-"""The images of earlier kbpg versions have a patch in place of the hook."""
 
 
 @dataclass(frozen=True)
@@ -86,7 +83,7 @@ def register_slot(runtime: Runtime, found: ClusterSlots, slot: PermanentSlot, ti
 
 def _nodes_that_recreate_slots(runtime: Runtime, nodes: Sequence[str]) -> list[str]:
     node = NodeFact(runtime.context.inventory.ports.patroni)
-    patch = RowsFact(runtime.context.superuser_login(), "slots patch", _IS_PATCHED_QUERY)
+    patch = slots_patch_fact(runtime.context)
     facts = runtime.refresh_facts(dict.fromkeys(nodes, (node, patch)))
 
     def has_hook(name: str) -> bool:

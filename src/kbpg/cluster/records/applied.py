@@ -15,7 +15,7 @@ from typing import Literal
 from pydantic import BaseModel, Field
 
 from kbpg.cluster.records.image_updates import ImageUpdates
-from kbpg.cluster.records.snapshot import may_expose_secret, take_snapshot, without_locations
+from kbpg.cluster.records.snapshot import without_locations
 from kbpg.common.errors import Refused
 from kbpg.common.text import escape_unprintable
 from kbpg.common.version import kbpg_version
@@ -140,18 +140,6 @@ class AppliedRecord(BaseModel):
                 current=new, superseded=earlier[-MAX_SUPERSEDED:], changed_by=changed_by
             )
         self.all_secrets = self.fingerprint(json.dumps(values, sort_keys=True))
-
-    def redact_revisions(self) -> None:
-        """Redact what an earlier kbpg recorded in plain text."""
-        for index, each in enumerate(self.revisions):
-            if may_expose_secret(each.text, each.settings) and each.is_yaml:
-                clean = take_snapshot(each.text, self.fingerprint, each.shared_text)
-                update = {
-                    "text": clean.text,
-                    "shared_text": clean.shared_text,
-                    "settings": dict(clean.settings),
-                }
-                self.revisions[index] = each.model_copy(update=update)
 
     def advance_serial(self) -> None:
         """The time orders copies that were written without seeing each other."""

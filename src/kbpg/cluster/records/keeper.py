@@ -27,6 +27,7 @@ from kbpg.common.local import format_kbpg_command
 from kbpg.common.parallel import parallel_map
 from kbpg.common.prompts import YesNoPrompt
 from kbpg.common.version import kbpg_version
+from kbpg.compat.inventory_record import redact_revisions
 from kbpg.engine.compare import Report
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost, NotKnown, merge_facts
@@ -90,7 +91,7 @@ class Records:
         self.copies = Copies(copies)
         self.record = self.copies.with_sole_sources(newest_copy(self._context, copies))
         self._stored = self.record.model_dump()
-        self.record.redact_revisions()
+        redact_revisions(self.record)
         self.checkout = Checkout(self._inventory.path, name, self._inventory.shared_path)
         self._in_effect = outdated.parts_in_effect(self.record.revisions)
         if copies and not any(copies.values()):

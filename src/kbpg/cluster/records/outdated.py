@@ -12,6 +12,7 @@ from kbpg.cluster.records.applied import AppliedRecord, Revision
 from kbpg.cluster.records.checkout import Checkout
 from kbpg.cluster.records.snapshot import Settings, changed_keys, snapshot_of_contents
 from kbpg.common.text import escape_unprintable
+from kbpg.compat.inventory_record import predates_record
 from kbpg.credentials.model import BACKUP_KEY, USERS, Credentials
 from kbpg.credentials.scram import is_verifier
 from kbpg.engine.context import Context
@@ -167,8 +168,9 @@ def find_reverts(record: AppliedRecord, settings: Settings, checkout: Checkout) 
         in_git = recorded[-1] in committed and (
             _count_changes(committed, value, recorded[-1]) >= _count_changes(recorded, value, recorded[-1])
         )
-        predates_record = (key, value) == ("cluster.protect", None)
-        if value not in recorded and (in_git or not (checkout.has_full_history or predates_record)):
+        if value not in recorded and (
+            in_git or not (checkout.has_full_history or predates_record(key, value))
+        ):
             continue  # a new value
         # Git knows better than the marker, which also survives `git stash` and a change of branch
         edited_here = was_seen and not checkout.is_committed

@@ -40,8 +40,8 @@ _FILE_LOCATION = re.compile(
 _USERINFO = re.compile(r"[^\s/@\"']+:[^\s/@]+@(?!sha256:)|(?<=://)[^\s/@]+@")
 _SECRET_NAME = re.compile(r"(?i)pass|secret|token|[._]key\b|auth|conninfo|_command|power_o")
 _COMMENTED_VALUE = re.compile(r"([\w.]+)[\"']?(?:: +|=)(?!null\b)")
-_COMMENTED_VARIABLE = re.compile(r"#[# ]*[\"']?[A-Z][A-Z0-9]*_[A-Z0-9_]+[\"']?: +(?=[^\s*])")
-_COMMENT = re.compile(r"(?<!\S)#.*")
+COMMENTED_VARIABLE = re.compile(r"#[# ]*[\"']?[A-Z][A-Z0-9]*_[A-Z0-9_]+[\"']?: +(?=[^\s*])")
+COMMENT = re.compile(r"(?<!\S)#.*")
 
 
 @dataclass(frozen=True)
@@ -104,14 +104,6 @@ def snapshot_of_contents(own: bytes, shared: bytes | None, fingerprint: Callable
     return take_snapshot(decode_inventory(own), fingerprint, decode_inventory(shared) if shared else None)
 
 
-def may_expose_secret(text: str, settings: Settings) -> bool:
-    """Return whether a snapshot has a build argument that an earlier kbpg did not redact."""
-    args = {key.rpartition(".")[2]: value for key, value in settings.items() if key.startswith("build.args.")}
-    if any(_may_be_secret(("build", "args", name), value) for name, value in args.items()):
-        return True
-    return any(_COMMENTED_VARIABLE.match(comment) for comment in _COMMENT.findall(text))
-
-
 def _snapshot_of_file(text: str, fingerprint: Callable[[str], str]) -> Snapshot:
     root, hidden, parts, position = parse_yaml(text)[0], dict[tuple[Loc, str], str](), [], 0
     for loc, node, secret in _leaves(root, ()):
@@ -119,7 +111,7 @@ def _snapshot_of_file(text: str, fingerprint: Callable[[str], str]) -> Snapshot:
         while last.children and text[last.start] not in "[{":  # a block ends with its last value
             last = list(last.children.values())[-1]
         start, end = node.key if secret else node.start, len(text[: last.end].rstrip())
-        parts.append(_COMMENT.sub(_redact_comment, text[position:start]))
+        parts.append(COMMENT.sub(_redact_comment, text[position:start]))
         position = max(start, end)
         if secret:
             value = json.dumps(node.value, ensure_ascii=False)
@@ -133,13 +125,13 @@ def _snapshot_of_file(text: str, fingerprint: Callable[[str], str]) -> Snapshot:
             parts.append(f"{loc[-1]}: {placeholder}")
         else:
             parts.append(text[start:position])
-    parts.append(_COMMENT.sub(_redact_comment, text[position:]))
+    parts.append(COMMENT.sub(_redact_comment, text[position:]))
     return Snapshot("".join(parts), without_locations(dict(_flatten(root, ""))), hidden)
 
 
 def _leaves(node: Node, loc: Loc) -> Iterator[tuple[Loc, Node, bool]]:
     """Yield the scalars and the secrets in the order of the text, and whether each is a secret."""
-    secret = _may_be_secret(loc, node.value)
+    secret = may_be_secret(loc, node.value)
     if secret or not node.children:
         yield loc, node, secret
     else:
@@ -147,7 +139,7 @@ def _leaves(node: Node, loc: Loc) -> Iterator[tuple[Loc, Node, bool]]:
             yield from _leaves(child, (*loc, key))
 
 
-def _may_be_secret(loc: Loc, value: object) -> bool:
+def may_be_secret(loc: Loc, value: object) -> bool:
     section = loc[-2] if len(loc) > 1 else None
     if section not in ("drills", "args", "parameters", "settings") or value is None:
         return False
@@ -161,7 +153,7 @@ def _may_be_secret(loc: Loc, value: object) -> bool:
 
 def _redact_comment(found: re.Match[str]) -> str:
     """Mask what looks like a secret that was commented out."""
-    if variable := _COMMENTED_VARIABLE.match(found[0]):
+    if variable := COMMENTED_VARIABLE.match(found[0]):
         return f"{variable[0]}{MASK}"
     comment = _USERINFO.sub(f"{MASK}@", found[0])
     key = next((each for each in _COMMENTED_VALUE.finditer(comment) if _SECRET_NAME.search(each[1])), None)

@@ -1,0 +1,29 @@
+"""The record of applied inventories: 76ffc42 to 60160ab kept none, and 98a6183b redacted less."""
+
+from kbpg.cluster.records.applied import AppliedRecord
+from kbpg.cluster.records.snapshot import COMMENT, COMMENTED_VARIABLE, Settings, may_be_secret, take_snapshot
+
+
+def predates_record(key: str, value: str | None) -> bool:
+    """Return whether the value may be older than the record, which came with `cluster.protect`."""
+    return key == "cluster.protect" and value is None
+
+
+def redact_revisions(record: AppliedRecord) -> None:
+    """Redact the build arguments that 98a6183b recorded in plain text."""
+    for index, each in enumerate(record.revisions):
+        if _may_expose_secret(each.text, each.settings) and each.is_yaml:
+            clean = take_snapshot(each.text, record.fingerprint, each.shared_text)
+            update = {
+                "text": clean.text,
+                "shared_text": clean.shared_text,
+                "settings": dict(clean.settings),
+            }
+            record.revisions[index] = each.model_copy(update=update)
+
+
+def _may_expose_secret(text: str, settings: Settings) -> bool:
+    args = {key.rpartition(".")[2]: value for key, value in settings.items() if key.startswith("build.args.")}
+    if any(may_be_secret(("build", "args", name), value) for name, value in args.items()):
+        return True
+    return any(COMMENTED_VARIABLE.match(comment) for comment in COMMENT.findall(text))
