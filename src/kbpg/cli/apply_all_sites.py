@@ -121,7 +121,7 @@ def report_other_site(options: Options, steps: Sequence[Step]) -> None:
         if runtime and not reason:
             report = Run(runtime.context, runtime.hosts, runtime.controller).plan(steps)
             differing = report.outcomes_with_status(Status.DIFFERS)
-            if changes := [each for each in differing if not each.resource.startswith("probe:")]:
+            if changes := [each for each in differing if not each.is_probe]:
                 count = output.format_count(len(changes), "pending change")
                 command = sites.own.command(*WHOLE_INVENTORY.command)
                 sites.console.log_line(f"site {other.name} has {count}: run {command}", Style.WARNING)

@@ -117,6 +117,11 @@ class ResourceOutcome:
         )
 
     @property
+    def is_probe(self) -> bool:
+        """Whether the resource is a condition to wait for, which changes nothing."""
+        return self.resource.startswith("probe:")
+
+    @property
     def title(self) -> str:
         """Return the place, step and resource: `db-slave-01 · 02 patroni · container:patroni`."""
         return f"{self.place} · {self.step.label} · {self.resource}"

@@ -253,15 +253,16 @@ class Change:
         both = isinstance(self.have, Mapping) and isinstance(self.want, Mapping)
         return both and set(self.changed_keys()) <= set(names)
 
-    def diff_lines(self) -> list[str]:
-        """Return the difference as one line per value: `mode: 0755 → 0700`."""
+    def diff_lines(self, *, without: str | None = None) -> list[str]:
+        """Return the difference as one line per key, except `without`: `mode: 0755 → 0700`."""
         if isinstance(self.have, Unknown):
             return [f"not known yet: {self.have.reason}"]
         if not isinstance(self.have, Mapping):
             return ["create"]
         if not isinstance(self.want, Mapping):
             return ["remove"]
-        return [f"{k}: {self.have.get(k, 'none')} → {self.want.get(k, 'none')}" for k in self.changed_keys()]
+        keys = [key for key in self.changed_keys() if key != without]
+        return [f"{key}: {self.have.get(key, 'none')} → {self.want.get(key, 'none')}" for key in keys]
 
 
 Undo = Callable[["Runtime"], None]

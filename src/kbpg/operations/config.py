@@ -308,11 +308,7 @@ def correct_startup_parameters(runtime: Runtime, edit: Edit) -> bool:
 
 def blocking_outcomes(report: Report) -> list[ResourceOutcome]:
     """Return the outcomes that block the planned steps: the cluster is paused, unhealthy, or its state unknown."""
-    apart = [
-        outcome
-        for outcome in report.outcomes_with_status(Status.DIFFERS)
-        if outcome.resource.startswith("probe:")
-    ]
+    apart = [outcome for outcome in report.outcomes_with_status(Status.DIFFERS) if outcome.is_probe]
     return [*report.outcomes_with_status(Status.FAILED, Status.UNKNOWN), *apart]
 
 

@@ -28,7 +28,7 @@ from kbpg.steps.resources.patroni import (
     compare_standby_limits,
 )
 from kbpg.steps.resources.rolling import RestartOrder
-from kbpg.steps.settings import select_stages
+from kbpg.steps.selection import StageId, select_stages
 
 LAST_STEP_WITHOUT_SOURCE = 3
 """Later steps need the source's roles and databases."""
@@ -83,10 +83,10 @@ def raise_limits_step(limits: Mapping[str, int]) -> Step:
     def stages(context: Context) -> Sequence[Stage]:
         config, names = RaisedLimits(context, limits), context.db_names
         return (
-            Stage(s02_patroni.NOT_PAUSED, on_each(names, NotPaused(context)), requirement=True),
-            Stage(s02_patroni.CONFIGURATION, (Placed(CLUSTER, config),)),
+            Stage(StageId.NOT_PAUSED, on_each(names, NotPaused(context)), requirement=True),
+            Stage(StageId.CONFIGURATION, (Placed(CLUSTER, config),)),
             Stage(
-                s02_patroni.RESTARTS,
+                StageId.RESTARTS,
                 on_each(names, PendingRestart(context)),
                 RestartOrder(context, config=config),
             ),
@@ -110,7 +110,7 @@ def can_precede_source(standby: Runtime) -> bool:
     if installed_hosts(standby) != set(context.host_names):
         return False
     roles = Step(
-        2, "patroni", "", lambda context: select_stages(s02_patroni.stages(context), [s02_patroni.ROLES])
+        2, "patroni", "", lambda context: select_stages(s02_patroni.stages(context), [StageId.ROLES])
     )
     report = Run(context, standby.hosts, standby.controller).plan([roles])
     return all(outcome.status is Status.OK for outcome in report.outcomes)

@@ -304,6 +304,10 @@ def _parse_member(row: Mapping[str, Any]) -> Member:
     )
 
 
+class NoConfiguration(NotKnown):
+    """Patroni responds, but finds no dynamic configuration in the consensus store."""
+
+
 @dataclass(frozen=True)
 class ConfigFact(RestFact[Mapping[str, Any]]):
     """Patroni's dynamic configuration."""
@@ -314,13 +318,12 @@ class ConfigFact(RestFact[Mapping[str, Any]]):
 
     def parse(self, status: int, body: Any) -> Mapping[str, Any]:
         if status == 502:
-            raise NotKnown(NO_CONFIGURATION)
+            raise NoConfiguration("Patroni returned HTTP 502 for /config: the consensus store has none")
         if status != 200 or not isinstance(body, dict):
             raise NotKnown(f"Patroni returned HTTP {status} for /config")
         return body
 
 
-NO_CONFIGURATION = "Patroni returned HTTP 502 for /config: the consensus store has none"
 NO_PRIMARY = "there is no primary"
 
 

@@ -93,6 +93,10 @@ class RaftPasswordMismatch(NotKnown):
     """The member uses a different password, or closed the connection as it would in that case."""
 
 
+class RaftConnectionClosed(RaftPasswordMismatch):
+    """A member that is starting or stopping also does this."""
+
+
 @dataclass(frozen=True)
 class RaftFact(MemberFact):
     """The Raft status of the host's own member. `former` is the previous password during a rotation."""
@@ -155,8 +159,7 @@ def _send_command(reader: Reader, port: int, password: Secret, words: list[str],
             stream.settimeout(timeout)
             return _RaftConnection(stream, _get_cached_cipher(password)).request(words)
     except EOFError:
-        # health/checks/raft.py matches "another password" and "closed" in these messages
-        raise RaftPasswordMismatch(
+        raise RaftConnectionClosed(
             f"Raft on port {port} closed the connection; it may use another password"
         ) from None
     except OSError as error:

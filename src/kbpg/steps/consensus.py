@@ -36,11 +36,8 @@ from kbpg.steps.resources.first_primary import FirstPrimary
 from kbpg.steps.resources.identity import RemovedFile
 from kbpg.steps.resources.image import Images
 from kbpg.steps.resources.node_roles import NoVote, ZoneWarnings
+from kbpg.steps.selection import StageId
 
-# Titles of the stages that other operations select
-MEMBERS = "etcd members"
-USER = "etcd user"
-FORMER_USERS = "former etcd users"
 STOP_TIMEOUT = 15
 QUOTA = 256 << 20
 """Bytes. An hour of Patroni's changes, which is what compaction leaves, takes a few megabytes."""
@@ -93,12 +90,12 @@ class EtcdStages(StoreStages):
                 (Placed(CONTROLLER, Images(ETCD, [etcd_image(context)], context.topology.voters)),),
             ),
             Stage("etcd files", tuple(Placed(h.name, each) for h in hosts for each in _files(context, h))),
-            Stage(MEMBERS, containers, OneMemberAtATime(context)),
-            Stage(USER, (Placed(CLUSTER, EtcdUser(context)),)),
+            Stage("etcd members", containers, OneMemberAtATime(context)),
+            Stage(StageId.ETCD_USER, (Placed(CLUSTER, EtcdUser(context)),)),
         )
 
     def after_nodes(self) -> Sequence[Stage]:
-        return (Stage(FORMER_USERS, (Placed(CLUSTER, NoFormerEtcdUsers(self.context)),)),)
+        return (Stage(StageId.FORMER_ETCD_USERS, (Placed(CLUSTER, NoFormerEtcdUsers(self.context)),)),)
 
 
 class ExternalEtcdStages(StoreStages):

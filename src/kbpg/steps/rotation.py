@@ -12,30 +12,32 @@ from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, Placed, Resource, Stage, State, Step
 from kbpg.services.layout import POOLER_USER
 from kbpg.services.sql_facts import RolesFact
-from kbpg.steps import CORE_STEPS, all_steps, consensus, s02_patroni, s04_pgbouncer, s05_pgvector
+from kbpg.steps import CORE_STEPS, all_steps, s02_patroni, s04_pgbouncer, s05_pgvector
 from kbpg.steps.node import CertificateFile, patroni_file_resources
 from kbpg.steps.resources.container import LoadedConfiguration
 from kbpg.steps.resources.files import File
 from kbpg.steps.resources.probe import Probe
-from kbpg.steps.settings import select_stages
+from kbpg.steps.selection import StageId, select_stages
 
 REPLAY_DEADLINE = 10.0
 """Seconds for the replicas to replay a new verifier while clients are paused: half the limit of the pause. A
 streaming replica takes milliseconds."""
-REQUIREMENT_TITLES = (
-    s02_patroni.NOT_PAUSED,
-    s02_patroni.NO_REBUILD_LEFT,
-    s02_patroni.REPLICAS,
-    s02_patroni.RAFT_PASSWORD,
+REQUIREMENT_STAGES = (
+    StageId.NOT_PAUSED,
+    StageId.NO_REBUILD_LEFT,
+    StageId.REPLICAS,
+    StageId.RAFT_PASSWORD,
 )
-"""Titles of the stages of step 02 that are requirements."""
-ROLE_TITLES = (s02_patroni.SUPERUSER, s02_patroni.ROLES)
-RELOAD_TITLES = (s02_patroni.NODES, s02_patroni.CLUSTER_HEALTHY)
-"""Titles of the stages of step 02 that follow the writing of Patroni's files. Logins with an old password fail from
+"""The stages of step 02 that are requirements."""
+ROLE_STAGES = (StageId.SUPERUSER, StageId.ROLES)
+RELOAD_STAGES = (StageId.NODES, StageId.CLUSTER_HEALTHY)
+"""The stages of step 02 that follow the writing of Patroni's files. Logins with an old password fail from
 the ALTER ROLE on, so the files are written immediately after it. `nodes` reloads one Patroni at a time."""
 
 
-def db_host_password_stages(context: Context, role_titles: Sequence[str] = ROLE_TITLES) -> Sequence[Stage]:
+def db_host_password_stages(
+    context: Context, role_stages: Sequence[StageId] = ROLE_STAGES
+) -> Sequence[Stage]:
     """Return the stages for the roles that the db hosts themselves log in with, and Patroni's files."""
     every = s02_patroni.stages(context)
     files = tuple(
@@ -44,10 +46,10 @@ def db_host_password_stages(context: Context, role_titles: Sequence[str] = ROLE_
         for file in patroni_file_resources(context, host)
     )
     return [
-        *select_stages(every, (*REQUIREMENT_TITLES, *role_titles)),
-        *select_stages(every, (), (consensus.USER,)),
+        *select_stages(every, (*REQUIREMENT_STAGES, *role_stages)),
+        *select_stages(every, (), (StageId.ETCD_USER,)),
         Stage("files", files),
-        *select_stages(every, RELOAD_TITLES, (consensus.FORMER_USERS,)),
+        *select_stages(every, RELOAD_STAGES, (StageId.FORMER_ETCD_USERS,)),
     ]
 
 
@@ -71,19 +73,19 @@ def pgbouncer_password_stages(context: Context) -> Sequence[Stage]:
 
     The reload does not wait for the replicas: a lagging one must not keep PgBouncer from connecting to the primary.
     """
-    (role,) = select_stages(s04_pgbouncer.stages(context), (s04_pgbouncer.ROLE,))
+    (role,) = select_stages(s04_pgbouncer.stages(context), (StageId.ROLE,))
     seen = Stage("role on every node", (Placed(CLUSTER, _verifier_replicated_probe(context)),))
     return (role, Stage("reload", _pgbouncer_resources(context, LoadedConfiguration)), seen)
 
 
 def pgbouncer_probe_stages(context: Context) -> Sequence[Stage]:
     """Return the stage that waits until every PgBouncer serves queries."""
-    return select_stages(s04_pgbouncer.stages(context), (s04_pgbouncer.TEST_QUERY,))
+    return select_stages(s04_pgbouncer.stages(context), (StageId.TEST_QUERY,))
 
 
 def application_password_stages(context: Context) -> Sequence[Stage]:
     """Return the stages for the roles that applications log in with."""
-    return select_stages(s05_pgvector.stages(context), (s05_pgvector.ROLE,), (s05_pgvector.ROLES,))
+    return select_stages(s05_pgvector.stages(context), (StageId.ROLE,), (StageId.ROLES,))
 
 
 def userlist_stages(context: Context) -> Sequence[Stage]:
@@ -134,7 +136,7 @@ def _without_probes(step: Step) -> Step:
 
 def _pgbouncer_resources(context: Context, kind: type[Resource]) -> tuple[Placed, ...]:
     """Return the resources of this kind from PgBouncer's `nodes` stage, the rest of which must not run in a pause."""
-    (nodes,) = select_stages(s04_pgbouncer.stages(context), (s04_pgbouncer.NODES,))
+    (nodes,) = select_stages(s04_pgbouncer.stages(context), (StageId.NODES,))
     return tuple(item for item in nodes.items if isinstance(item.resource, kind))
 
 
@@ -160,7 +162,7 @@ DB_HOST_PASSWORDS_STEP = Step(
     2, "patroni", "passwords that the db hosts log in with", db_host_password_stages
 )
 STANDBY_PASSWORDS_STEP = replace(
-    DB_HOST_PASSWORDS_STEP, stages=partial(db_host_password_stages, role_titles=())
+    DB_HOST_PASSWORDS_STEP, stages=partial(db_host_password_stages, role_stages=())
 )
 """A standby site replays the roles, and may need the new replication password to do so."""
 POOLER_FILE_STEP = Step(4, "pgbouncer", "PgBouncer's files", pgbouncer_file_stages)

@@ -65,21 +65,7 @@ from kbpg.steps.resources.rolling import RestartOrder
 from kbpg.steps.resources.shrinking_pools import ShrunkPools
 from kbpg.steps.resources.versions import RecordedVersions, VersionsRecordedBeforeUpdate
 from kbpg.steps.s03_haproxy import reload_haproxy_config as reload_haproxy
-
-# Titles of the stages that are requirements
-NOT_PAUSED = "not paused"
-NO_REBUILD_LEFT = "no unfinished Raft rebuild"
-REPLICAS = "replicas"
-RAFT_PASSWORD = "Raft password"  # noqa: S105 (a title)
-
-# Titles of the stages that other operations select
-NODES = "nodes"
-CLUSTER_HEALTHY = "cluster"
-SUPERUSER = "superuser"
-POOLS = "pools"
-CONFIGURATION = "configuration"
-RESTARTS = "restarts"
-ROLES = "roles"
+from kbpg.steps.selection import StageId
 
 
 def stages(
@@ -101,17 +87,17 @@ def stages(
     # The repository host needs the image in step 07, and it is cheaper to transfer it now
     keepers = [host.name] if (host := context.inventory.repository_host) and host.name not in names else []
     return (
-        Stage(NOT_PAUSED, on_each(names, NotPaused(context)), requirement=True),
-        Stage(NO_REBUILD_LEFT, on_each(names, NoUnfinishedRaftRebuild(context)), requirement=True),
-        Stage(REPLICAS, on_each(names, NotBlockedByPreRestoreData(context)), requirement=True),
-        Stage(RAFT_PASSWORD, on_each(names, SameRaftPassword(context)), requirement=True),
+        Stage(StageId.NOT_PAUSED, on_each(names, NotPaused(context)), requirement=True),
+        Stage(StageId.NO_REBUILD_LEFT, on_each(names, NoUnfinishedRaftRebuild(context)), requirement=True),
+        Stage(StageId.REPLICAS, on_each(names, NotBlockedByPreRestoreData(context)), requirement=True),
+        Stage(StageId.RAFT_PASSWORD, on_each(names, SameRaftPassword(context)), requirement=True),
         *(
             stage
             for hooks in context.capabilities.hooks(InstallHooks)
             for stage in hooks.node_requirements(context)
         ),
         *([] if adopting else [Stage("startup parameters", (Placed(CLUSTER, StartupParameters(context)),))]),
-        Stage("image", (Placed(CONTROLLER, Images(PATRONI, [image], [*names, *keepers])),)),
+        Stage(StageId.IMAGE, (Placed(CONTROLLER, Images(PATRONI, [image], [*names, *keepers])),)),
         *(
             [Stage("locales", (Placed(names[0], ImageLocales(image.name, image.inputs, needed)),))]
             if needed
@@ -121,28 +107,29 @@ def stages(
         *consensus.stages_before_nodes(context, adopting=adopting),
         *first_data,
         *(_adoption_stages(context, rollout) if adopting else _managed_node_stages(context, rollout)),
-        Stage(CLUSTER_HEALTHY, (Placed(CLUSTER, cluster_healthy_probe(context)),)),
-        Stage("identity", on_each(names, RecordedSystemIdentifier(context, node))),
+        Stage(StageId.CLUSTER_HEALTHY, (Placed(CLUSTER, cluster_healthy_probe(context)),)),
+        Stage(StageId.IDENTITY, on_each(names, RecordedSystemIdentifier(context, node))),
         Stage(
             "finish bootstrap",
             (Placed(context.inventory.first_db.name, RemovedFile(_bootstrap_file(context).path)),),
         ),
         *consensus.stages_after_nodes(context),
         *access.stages_after_nodes(context),
-        Stage(SUPERUSER, (Placed(CLUSTER, SuperuserAccess(context)),)),  # before any stage that logs in
+        # Before any stage that logs in
+        Stage(StageId.SUPERUSER, (Placed(CLUSTER, SuperuserAccess(context)),)),
         *(
             stage
             for hooks in context.capabilities.hooks(InstallHooks)
             for stage in hooks.cleanup_stages(context)
         ),
         access.locked_roles_stage(context),
-        Stage(CONFIGURATION, (Placed(CLUSTER, config),)),
+        Stage(StageId.CONFIGURATION, (Placed(CLUSTER, config),)),
         Stage(
-            RESTARTS,
+            StageId.RESTARTS,
             on_each(names, PendingRestart(context)),
             RestartOrder(context, config=config),
         ),
-        Stage(ROLES, tuple(Placed(CLUSTER, role) for role in _patroni_roles(context))),
+        Stage(StageId.ROLES, tuple(Placed(CLUSTER, role) for role in _patroni_roles(context))),
         Stage("rewind", (Placed(CLUSTER, RewindPrivileges(context, REWIND_USER)),)),
         Stage("former scripts", on_each(names, RemovedFormerScripts(host_paths(context).patroni_dir))),
         Stage("versions", (Placed(CLUSTER, RecordedVersions(context)),)),
@@ -160,15 +147,15 @@ def _managed_node_stages(context: Context, rollout: Rollout) -> Sequence[Stage]:
     return (
         Stage("certificate names", on_each(context.proxy_names, HaproxyServerNames(context, reload))),
         Stage("new servers", on_each(context.proxy_names, HaproxyNewServers(context, reload))),
-        Stage(POOLS, pools),
-        Stage("files", files),
+        Stage(StageId.POOLS, pools),
+        Stage(StageId.FILES, files),
         Stage("ownership record", tuple(Placed(host.name, HostClaim(context)) for host in hosts)),
         Stage("bootstrap", (Placed(context.inventory.first_db.name, _bootstrap_file(context)),)),
         Stage("previous versions", (Placed(CLUSTER, VersionsRecordedBeforeUpdate(context)),)),
         Stage("libraries", (Placed(CLUSTER, NoObsoleteLibraries(context, patroni_image(context))),)),
         Stage("reload before restart", tuple(early_reload_resource(context, host) for host in hosts)),
         Stage("replication logins", tuple(Placed(CLUSTER, EarlyRepair(each)) for each in logins)),
-        Stage(NODES, nodes, rollout),
+        Stage(StageId.NODES, nodes, rollout),
     )
 
 
@@ -195,7 +182,7 @@ def _adoption_stages(context: Context, rollout: Rollout) -> Sequence[Stage]:
         Stage("switchover", (Placed(CLUSTER, SwitchoverPrerequisites(context)),)),
         Stage("adopt", tuple(Placed(host.name, AdoptedClusterRecord(context)) for host in hosts)),
         Stage(
-            NODES,
+            StageId.NODES,
             tuple(p for host in hosts for p in node_resources(host)),
             rollout,
         ),

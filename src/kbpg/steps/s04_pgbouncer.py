@@ -52,6 +52,7 @@ from kbpg.steps.resources.roles import AuthQuery
 from kbpg.steps.resources.rolling import OneProxyAtATime
 from kbpg.steps.resources.shrinking_pools import PgBouncerIni
 from kbpg.steps.resources.userlist import AuthUserEntry, UserlistVerifiers, render_auth_user_line
+from kbpg.steps.selection import StageId
 
 QUERY_DEADLINE = 30.0
 """Seconds for a newly started PgBouncer to serve a query."""
@@ -67,35 +68,30 @@ GSSENC_REQUEST = r"\0000\0000\0000\0010\0004\0322\0026\0060"
 and logs nothing. An SSLRequest would log a failed TLS handshake at every check."""
 
 
-# Titles of the stages that a rotation selects
-ROLE = "role"
-NODES = "nodes"
-TEST_QUERY = "test query"
-LOGINS = "logins"
-
-
 def stages(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
     names = context.proxy_names
     role = Role(context, POOLER_USER, context.credentials.pgbouncer_password)
     return (
-        Stage(ROLE, (Placed(CLUSTER, role),)),
+        Stage(StageId.ROLE, (Placed(CLUSTER, role),)),
         Stage("auth query", (Placed(CLUSTER, AuthQuery(context)),)),
         Stage("images", (Placed(CONTROLLER, Images("proxies", proxy_images(context), names)),)),
         Stage(
-            NODES,
+            StageId.NODES,
             tuple(
                 p for host in context.inventory.proxies for p in _pgbouncer_resources(context, host, adopting)
             ),
             OneProxyAtATime(partial(pgbouncer_query_probe, context)),
         ),
-        Stage(TEST_QUERY, tuple(Placed(name, pgbouncer_query_probe(context, name)) for name in names)),
+        Stage(
+            StageId.TEST_QUERY, tuple(Placed(name, pgbouncer_query_probe(context, name)) for name in names)
+        ),
         *keepalived.stages(context),
     )
 
 
 def userlist_stage(context: Context) -> Stage:
     """Return the stage that gives PgBouncer the roles' verifiers. It must follow the stages that set passwords."""
-    return Stage(LOGINS, on_each(context.proxy_names, UserlistVerifiers(context)))
+    return Stage("logins", on_each(context.proxy_names, UserlistVerifiers(context)))
 
 
 def _pgbouncer_resources(context: Context, host: Host, adopting: bool) -> list[Placed]:

@@ -37,13 +37,9 @@ from kbpg.steps.resources.roles import (
     role_settings,
 )
 from kbpg.steps.s04_pgbouncer import userlist_stage
+from kbpg.steps.selection import StageId
 
 # --- The inventory's databases and roles ---
-
-
-# Titles of the stage for the inventory's roles, which may be absent, and of the stage for all databases
-ROLES = "roles"
-DATABASES = "databases"
 
 
 def role_password_requirements(context: Context) -> Iterator[Stage]:
@@ -57,7 +53,7 @@ def role_stages(context: Context) -> Iterator[Stage]:
     own = context.inventory.roles
     application = context.inventory.cluster.app_user
     others = [role for role in own if role.name != application]
-    roles = Stage(ROLES, _place_on_cluster([ManagedRole(context, role) for role in others]))
+    roles = Stage(StageId.ROLES, _place_on_cluster([ManagedRole(context, role) for role in others]))
     login_follows_groups = bool(others) and has_group_lines(context.inventory)
     if login_follows_groups:
         yield Stage("new roles", _place_on_cluster([RoleBeforeMemberships(context, role) for role in others]))
@@ -91,7 +87,7 @@ def application_role(context: Context) -> Resource:
 def database_stages(context: Context) -> Iterator[Stage]:
     """Yield the stages for the databases, their schemas and extensions, and privileges."""
     inventory = context.inventory
-    yield Stage(DATABASES, _place_on_cluster([Database(context, each) for each in inventory.all_databases]))
+    yield Stage("databases", _place_on_cluster([Database(context, each) for each in inventory.all_databases]))
     # For `kbpg queries` and other readers; it covers the statements of all databases
     counted = Extension(context, OwnDatabase(name="postgres"), "pg_stat_statements", None)
     inside: list[Resource] = [PublicPrivileges(context, "postgres"), counted]
@@ -167,13 +163,9 @@ QUERY_DEADLINE = 30.0
 """Seconds for a query as the application to return; a new pool has to log in first."""
 
 
-ROLE = "role"
-"""Title of the stage for the application's role."""
-
-
 def stages(context: Context) -> Sequence[Stage]:
     return (
-        Stage(ROLE, (Placed(CLUSTER, application_role(context)),)),
+        Stage(StageId.ROLE, (Placed(CLUSTER, application_role(context)),)),
         *role_stages(context),
         Stage("access rules", _place_on_cluster([RuleMarkers(context)])),
         userlist_stage(context),

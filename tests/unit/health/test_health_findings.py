@@ -54,10 +54,10 @@ from kbpg.services.docker import BACKUP_CONTAINER, DB_EXPORTERS, LABEL_SPEC, STR
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.layout import REPLICATION_USER
 from kbpg.services.machine import ClockFact, ClockOffset, DockerDaemon, Hardware, HardwareFact, SystemFact
-from kbpg.services.patroni import LEADER_ROLES, NO_CONFIGURATION
+from kbpg.services.patroni import LEADER_ROLES, NoConfiguration
 from kbpg.services.postgres import UNLISTED_CONNECTIONS
 from kbpg.services.quorum import ConsensusMember
-from kbpg.services.raft import RaftPatchFact
+from kbpg.services.raft import RaftConnectionClosed, RaftPasswordMismatch, RaftPatchFact
 from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, RESTORE_STATE
 from kbpg.steps.resources.files import DataDirectory, DataDirectoryFact
 from kbpg.steps.resources.live_restore import DaemonFileFact
@@ -612,7 +612,7 @@ def raft_unpatched(scenario: Scenario) -> None:
 
 def consensus_lost(scenario: Scenario) -> None:
     for host in scenario.context.db_names:
-        scenario.silence(host, scenario.ask.config, NO_CONFIGURATION)
+        scenario.say(host, scenario.ask.config, NoConfiguration("HTTP 502"))
 
 
 def standby_archive_fails(scenario: Scenario) -> None:
@@ -773,7 +773,7 @@ OLD = datetime.now(UTC) - timedelta(days=2)
 
 
 def raft_password(scenario: Scenario) -> None:
-    scenario.silence("db-2", scenario.ask.member, "Raft on port 7000 uses another password")
+    scenario.say("db-2", scenario.ask.member, RaftPasswordMismatch("Raft on port 7000 uses another password"))
     scenario.lonely("db-2")
 
 
@@ -1906,9 +1906,7 @@ def test_closed_raft_connection_means_a_wrong_password_except_just_after_startup
     seconds: float, id_: str
 ) -> None:
     scenario = Scenario()
-    scenario.silence(
-        "db-2", scenario.ask.member, "Raft on port 7000 closed the connection; it may use another password"
-    )
+    scenario.say("db-2", scenario.ask.member, RaftConnectionClosed("any wording"))
     scenario.lonely("db-2")
     scenario.taken = STARTED + seconds
     assert id_ in {finding.id for finding in scenario.diagnose().findings}

@@ -21,7 +21,7 @@ from kbpg.operations.password_rotation import PasswordRotationPhase
 from kbpg.services.layout import POOLER_USER
 from kbpg.steps import s02_patroni
 from kbpg.steps.rotation import ALL_ROTATION_STEPS, APPLICATIONS_STEP, DB_HOST_PASSWORDS_STEP
-from kbpg.steps.settings import select_stages
+from kbpg.steps.selection import select_stages
 
 pytestmark = pytest.mark.slow
 

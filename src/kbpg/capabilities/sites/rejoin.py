@@ -22,7 +22,7 @@ from kbpg.services.layout import PATRONI, host_paths
 from kbpg.services.patroni import NodeFact
 from kbpg.services.state_file import is_plain_name
 from kbpg.steps import PATRONI as PATRONI_STEP
-from kbpg.steps.settings import select_stages
+from kbpg.steps.selection import StageId, select_stages
 
 _MOVE = '[ ! -e "$0" ] || { mv -T "$0" "$1" && sync -d "${1%/*}"; }'
 
@@ -130,7 +130,7 @@ def _require_disk_space(own: SiteCluster, source: SiteCluster, primary: str) -> 
 def _update_passwords(runtime: Runtime) -> None:
     """They may have been rotated while this site was down."""
     step = replace(
-        PATRONI_STEP, stages=lambda context: select_stages(PATRONI_STEP.stages(context), ["files"])
+        PATRONI_STEP, stages=lambda context: select_stages(PATRONI_STEP.stages(context), [StageId.FILES])
     )
     if Run(runtime.context, runtime.hosts, runtime.controller, watched=False).apply([step]).has_failures:
         raise NotConverged("could not update Patroni's configuration files", hint="kbpg diagnose")

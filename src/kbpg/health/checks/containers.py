@@ -203,7 +203,7 @@ def check_outdated_containers(snapshot: Snapshot) -> Iterable[Observation]:
             continue
         if LABEL_SPEC not in _container_labels(snapshot, host, name):
             continue
-        lines = tuple(line for line in change.diff_lines() if not line.startswith("status:"))
+        lines = tuple(change.diff_lines(without="status"))
         yield Observation(
             host,
             f"container {name} differs from the inventory: {lines[0]}",

@@ -15,15 +15,20 @@ from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.services.consensus import member_addresses
 from kbpg.services.layout import PATRONI
-from kbpg.services.raft import RAFT_PATCH, UNPATCHED_RISK, RaftPatchFact
+from kbpg.services.raft import (
+    RAFT_PATCH,
+    UNPATCHED_RISK,
+    RaftConnectionClosed,
+    RaftPasswordMismatch,
+    RaftPatchFact,
+)
 
 MEMBER_FAULT = (*CONTAINER_FAULT, "raft-rebuild-unfinished", "raft-password", "raft-silent", "patroni-silent")
 """Findings that explain why a member is disconnected from its peers."""
 
 
 def check_raft_password(snapshot: Snapshot) -> Iterable[Observation]:
-    whys = {host: snapshot.query_error(snapshot.ask.member, host) for host in snapshot.connected_voters}
-    odd = [host for host, why in whys.items() if _has_wrong_password(snapshot, host, why)]
+    odd = [host for host in snapshot.connected_voters if _has_wrong_password(snapshot, host)]
     if odd and len(odd) == len(snapshot.context.topology.voters):
         path = snapshot.inventory.credentials_path
         yield Observation(
@@ -37,7 +42,7 @@ def check_raft_password(snapshot: Snapshot) -> Iterable[Observation]:
     for host in odd:
         yield Observation(
             host,
-            whys[host],
+            snapshot.query_error(snapshot.ask.member, host),
             last_log_lines(snapshot, host, PATRONI),
             repair=Repair(
                 Action.RESTART_PATRONI,
@@ -49,11 +54,11 @@ def check_raft_password(snapshot: Snapshot) -> Iterable[Observation]:
         )
 
 
-def _has_wrong_password(snapshot: Snapshot, host: str, why: str) -> bool:
-    """Return whether the error indicates a wrong password. A member that is starting or stopping also disconnects."""
-    if "another password" not in why or not _is_patroni_container_running(snapshot, host):
+def _has_wrong_password(snapshot: Snapshot, host: str) -> bool:
+    error = snapshot.facts.get_error(snapshot.ask.member, host)
+    if not isinstance(error, RaftPasswordMismatch) or not _is_patroni_container_running(snapshot, host):
         return False
-    return "closed" not in why or not snapshot.is_recently_started(host, PATRONI)
+    return not isinstance(error, RaftConnectionClosed) or not snapshot.is_recently_started(host, PATRONI)
 
 
 def _is_patroni_container_running(snapshot: Snapshot, host: str) -> bool:
@@ -101,9 +106,9 @@ def _raft_log_repair_and_remedy(snapshot: Snapshot, host: str) -> tuple[Repair |
 def check_raft_responding(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the members that are not responding although their container is running."""
     for problem in snapshot.health.of_kind(rules.MEMBER_UNRESPONSIVE):
-        host, why = problem.host, problem.detail
-        if not _has_wrong_password(snapshot, host, why) and _is_patroni_container_running(snapshot, host):
-            yield observe_unresponsive(snapshot, host, why)
+        host = problem.host
+        if not _has_wrong_password(snapshot, host) and _is_patroni_container_running(snapshot, host):
+            yield observe_unresponsive(snapshot, host, problem.detail)
 
 
 def check_quorum(snapshot: Snapshot) -> Iterable[Observation]:

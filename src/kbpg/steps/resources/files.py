@@ -271,11 +271,7 @@ class File(Resource):
         )[2:]
         shown = [line for line in lines if not line.startswith("@@")]
         more = [f"… {len(shown) - MAX_DIFF_LINES} more lines"] if len(shown) > MAX_DIFF_LINES else []
-        return (
-            [line for line in change.diff_lines() if not line.startswith("content")]
-            + shown[:MAX_DIFF_LINES]
-            + more
-        )
+        return change.diff_lines(without="content") + shown[:MAX_DIFF_LINES] + more
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         if isinstance(change.want, Absent):

@@ -503,7 +503,7 @@ class FirewallRules(Resource):
             return ["remove: every port will be open to anyone who can reach the host"]
         if not isinstance(change.have, Mapping):
             return [f"{name}: {who}" for name, who in change.want.items() if name != "rules"]
-        lines = [line for line in change.diff_lines() if not line.startswith("rules: ")]
+        lines = change.diff_lines(without="rules")
         found = facts.get_or_none(self._fact)
         if lines or found is None:
             return lines or change.diff_lines()

@@ -26,7 +26,7 @@ from kbpg.services.files import FileFact, directory_timestamp
 from kbpg.services.layout import OWNER, PATRONI, host_paths
 from kbpg.services.membership import find_unlisted_hosts, membership_facts
 from kbpg.services.node_package import guard_of
-from kbpg.services.patroni import NO_CONFIGURATION, ConfigFact, NodeFact
+from kbpg.services.patroni import ConfigFact, NoConfiguration, NodeFact
 from kbpg.steps.resources.wal_position import NO_DATA, most_advanced_host, read_wal_positions
 
 
@@ -100,8 +100,10 @@ class StoreInspector:
             return found
         try:
             facts.get(self._config, host)
-        except NotKnown as error:
-            return False if error.reason == NO_CONFIGURATION else None
+        except NoConfiguration:
+            return False
+        except NotKnown:
+            return None
         return True
 
 

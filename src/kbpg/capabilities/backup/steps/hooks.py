@@ -14,8 +14,7 @@ from kbpg.inventory.hosts import Host
 from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, PGBACKREST_SERVER
 from kbpg.steps.hooks import InstallHooks
 from kbpg.steps.resources.preflight.ports import RequiredPort
-
-NO_INTERRUPTED_RESTORE = "no interrupted restore"
+from kbpg.steps.selection import StageId
 
 
 def _server_ports(context: Context, host: Host) -> Iterator[RequiredPort]:
@@ -31,7 +30,7 @@ def _server_ports(context: Context, host: Host) -> Iterator[RequiredPort]:
 def _node_requirements(context: Context) -> Iterator[Stage]:
     if context.inventory.backup:
         check = Placed(context.inventory.first_db.name, NoInterruptedRestore(context))
-        yield Stage(NO_INTERRUPTED_RESTORE, (check,), requirement=True)
+        yield Stage(StageId.NO_INTERRUPTED_RESTORE, (check,), requirement=True)
         yield Stage("pgBackRest version", (Placed(CLUSTER, InstallableVersion(context)),), requirement=True)
 
 

@@ -25,7 +25,6 @@ from kbpg.capabilities.backup.steps.backup_containers import (
     source_client_tls_files,
     upload_script_resources,
 )
-from kbpg.capabilities.backup.steps.hooks import NO_INTERRUPTED_RESTORE
 from kbpg.engine.capability import Capabilities
 from kbpg.engine.context import Context
 from kbpg.engine.model import (
@@ -42,6 +41,7 @@ from kbpg.steps import PATRONI, all_steps, s02_patroni
 from kbpg.steps.images import patroni_image
 from kbpg.steps.resources.identity import NoExistingCluster
 from kbpg.steps.resources.image import Images
+from kbpg.steps.selection import StageId, select_stages
 
 
 def stages(context: Context) -> Sequence[Stage]:
@@ -57,7 +57,7 @@ def stages(context: Context) -> Sequence[Stage]:
     found = [
         *existing_backup_checks(context, keeper),
         Stage("repository order", (Placed(CLUSTER, order),), requirement=True),
-        Stage("image", (Placed(CONTROLLER, Images("backup", [patroni_image(context)], names)),)),
+        Stage(StageId.IMAGE, (Placed(CONTROLLER, Images("backup", [patroni_image(context)], names)),)),
         # Before the server changes its version: archive_command then takes over from the former agent (ADR 0046)
         Stage(
             "upload scripts",
@@ -71,7 +71,7 @@ def stages(context: Context) -> Sequence[Stage]:
         found.append(Stage("pgBackRest version on every host", (everywhere,), requirement=True))
         found.append(
             Stage(
-                "repository",
+                StageId.REPOSITORY,
                 tuple(Placed(keeper.name, each) for each in repository_server_resources(context, keeper)),
             )
         )
@@ -87,7 +87,7 @@ def stages(context: Context) -> Sequence[Stage]:
     )
     return (
         *found,
-        Stage("db hosts", hosts),
+        Stage(StageId.BACKUP_AGENTS, hosts),
         Stage("repositories", (Placed(CLUSTER, repositories_reachable_probe(context)),)),
         *wal_stream.stages(context),
     )
@@ -110,7 +110,7 @@ def steps_with_initial_data(initial: InitialData, capabilities: Capabilities) ->
         checks = on_each(context.db_names, NoExistingCluster(context))
         empty = Stage("db hosts are empty", checks, requirement=True)
         usual = s02_patroni.stages(context, first_data=_initial_restore_stages(context, initial))
-        return [empty, *(stage for stage in usual if stage.title != NO_INTERRUPTED_RESTORE)]
+        return [empty, *(stage for stage in usual if stage.title is not StageId.NO_INTERRUPTED_RESTORE)]
 
     return [
         replace(step, stages=patroni_stages) if step is PATRONI else step for step in all_steps(capabilities)
@@ -128,5 +128,5 @@ def _initial_restore_stages(context: Context, initial: InitialData) -> Sequence[
     # No scheduler: nothing in this container writes to the source's repositories
     container = replace(agent_container_spec(context, PGBACKREST, mounts), command=("sleep", "infinity"))
     restored = Placed(context.inventory.first_db.name, RestoredData(context, initial, container, files))
-    server = [stage for stage in stages(context) if stage.title in ("image", "repository")]
+    server = select_stages(stages(context), (), (StageId.IMAGE, StageId.REPOSITORY))
     return [*server, Stage("restore", (restored,))]

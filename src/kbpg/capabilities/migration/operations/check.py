@@ -70,7 +70,7 @@ def _differences_from_inventory(runtime: Runtime) -> list[str]:
             all_steps(runtime.context.capabilities)
         )
         differing = [each for each in report.outcomes if each.status is not Status.OK]
-        if not differing or not all(each.resource.startswith("probe:") for each in differing):
+        if not differing or not all(each.is_probe for each in differing):
             break
     return [f"{each.place}: {each.resource}" for each in differing]
 

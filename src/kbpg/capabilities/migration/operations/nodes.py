@@ -32,7 +32,6 @@ from kbpg.services.machine import read_system_info
 from kbpg.services.node_package import NODE_ZIP, node_zip
 from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY
 from kbpg.services.saved_logs import remove_container_keeping_log
-from kbpg.steps import s02_patroni
 from kbpg.steps.images import patroni_image
 from kbpg.steps.node import patroni_container_spec, render_patroni_config
 from kbpg.steps.resources.container import ONE_OFF_OPTIONS, tmpfs_mount
@@ -40,6 +39,7 @@ from kbpg.steps.resources.first_primary import allow_first_primary
 from kbpg.steps.resources.identity import claim_record
 from kbpg.steps.resources.image import Images
 from kbpg.steps.resources.patroni import UNMANAGED_KEYS
+from kbpg.steps.selection import StageId
 
 CONVERTER = "kbpg-upgrade"
 """A container with the programs of both versions."""
@@ -185,7 +185,7 @@ def return_to_previous_data(runtime: Runtime, name: str, stamp: str) -> None:
             claim_host(runtime, name)
             host.run(["sh", "-c", _PUT_BACK_PREVIOUS, "put-back", pgdata, f"{pgdata}.undone-{stamp}"])
         runtime.say(f"{name}: the converted data is kept in {pgdata}.undone-{stamp}")
-    apply_stages(runtime, 2, ("image", "files", s02_patroni.NODES), [name])
+    apply_stages(runtime, 2, (StageId.IMAGE, StageId.FILES, StageId.NODES), [name])
 
 
 def remove_previous_data(runtime: Runtime, name: str) -> None:
@@ -196,10 +196,10 @@ def remove_previous_data(runtime: Runtime, name: str) -> None:
 
 def start_node(runtime: Runtime, name: str) -> None:
     """Give the host this cluster's files and containers, and wait until it is the primary or streams from it."""
-    titles = ("image", "files", s02_patroni.NODES, s02_patroni.CLUSTER_HEALTHY, "identity")
-    apply_stages(runtime, 2, titles, [name])
+    stages = (StageId.IMAGE, StageId.FILES, StageId.NODES, StageId.CLUSTER_HEALTHY, StageId.IDENTITY)
+    apply_stages(runtime, 2, stages, [name])
     if runtime.context.inventory.backup:
-        apply_stages(runtime, 7, ["db hosts"], [name])
+        apply_stages(runtime, 7, [StageId.BACKUP_AGENTS], [name])
 
 
 def claim_host(runtime: Runtime, name: str) -> None:

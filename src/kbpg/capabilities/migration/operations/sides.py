@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -27,6 +27,7 @@ from kbpg.on_host.migration.messages import MigrationRequest, Parameters, Subscr
 from kbpg.on_host.protocol import Reply
 from kbpg.services.state_file import UPGRADE_STATE
 from kbpg.steps import all_steps
+from kbpg.steps.selection import StageId, select_stages
 
 PRIMARY_MARGIN = 20.0
 """Seconds, on top of the leader lock's lifetime, for a cluster to have a primary."""
@@ -55,13 +56,14 @@ def apply_step(runtime: Runtime, step: Step, hosts: Sequence[str] = ()) -> None:
 
 
 def apply_stages(
-    runtime: Runtime, number: int, titles: Collection[str] = (), hosts: Sequence[str] = ()
+    runtime: Runtime, number: int, only: Sequence[StageId] = (), hosts: Sequence[str] = ()
 ) -> None:
-    """Apply the step with this number, or only its stages with these titles."""
+    """Apply the step with this number, or `only` these stages of it."""
     step = all_steps(runtime.context.capabilities)[number]
 
-    def stages(context: Context) -> list[Stage]:
-        return [each for each in step.stages(context) if not titles or each.title in titles]
+    def stages(context: Context) -> Sequence[Stage]:
+        every = step.stages(context)
+        return select_stages(every, only) if only else every
 
     apply_step(runtime, replace(step, stages=stages), hosts)
 
