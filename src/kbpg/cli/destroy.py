@@ -23,7 +23,7 @@ from kbpg.inventory.topology import SiteRole
 from kbpg.operations import uninstall
 from kbpg.operations.hooks import OperationHooks, SiteIdentity
 from kbpg.operations.uninstall import BeforeRemoval, RemovalOptions, RemovedItems, why_not_destroy
-from kbpg.services.layout import host_paths
+from kbpg.services.layout import host_paths, repository_path
 
 app = command_group()
 
@@ -203,11 +203,8 @@ def _describe_kept_items(session: Session, wanted: RemovalOptions) -> list[str]:
             f"kept: {credentials}, now the only copy of the passwords: do not delete it",
             "kbpg apply-all brings the same cluster back",
         ]
-    left += [
-        f"kept: {item}"
-        for hooks in context.capabilities.hooks(OperationHooks)
-        for item in hooks.kept_by_destroy(context)
-    ]
+    if host := context.inventory.repository_host:
+        left.append(f"kept: the backups on {host}, in {repository_path(context)}")
     return [*left, "not changed: Docker, base images, and kernel settings (until the next boot)"]
 
 

@@ -10,7 +10,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 
 from kbpg.cluster.candidate_preparation import await_replay, prepare_candidates
-from kbpg.cluster.hooks import SwitchoverHooks
 from kbpg.cluster.patroni_change import PatroniRefused, request_patroni_change, require_quorum, wake_patroni
 from kbpg.cluster.pooler_pause import (
     LENIENT_PAUSE,
@@ -43,6 +42,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import POLL_INTERVAL, Runtime
 from kbpg.engine.transport import sql
 from kbpg.engine.transport.host import Reader
+from kbpg.services.hooks import ServiceHooks
 from kbpg.services.patroni import NodeFact, member_name
 
 # --- Test writes through the proxies ---
@@ -310,7 +310,7 @@ def _await_ready_replicas(runtime: Runtime, leaving: str, to: str) -> str:
     candidate = choose_switchover_candidate(runtime, leaving, to)
     await_replicas_eligible(runtime, leaving)
     named = candidate.name if to or not can_leave_choice_to_patroni(runtime, leaving) else ""
-    for hooks in runtime.context.capabilities.hooks(SwitchoverHooks):
+    for hooks in runtime.context.capabilities.hooks(ServiceHooks):
         hooks.before_switchover(runtime, named)
     await_rewinds(runtime, leaving)
     return named

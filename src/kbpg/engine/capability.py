@@ -36,7 +36,6 @@ class HookKind(Enum):
     """One for each subclass of `Hooks`, so that a capability can declare its hooks without importing them."""
 
     SERVICE = auto()
-    SWITCHOVER = auto()
     INSTALL = auto()
     OPERATION = auto()
     STATUS = auto()

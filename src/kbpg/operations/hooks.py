@@ -7,19 +7,9 @@ from dataclasses import dataclass
 
 from kbpg.common.secret import Secret
 from kbpg.engine.capability import HookKind, Hooks
-from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact
 from kbpg.engine.model import Runtime
 from kbpg.inventory.model import Inventory
-
-
-@dataclass(frozen=True)
-class Component:
-    """A container whose log `kbpg logs` shows. `why_absent` is the explanation if it has no `hosts`."""
-
-    name: str
-    hosts: list[str]
-    why_absent: str = ""
 
 
 @dataclass(frozen=True)
@@ -54,10 +44,8 @@ PlanRecovery = Callable[[Runtime], Recovery | None]
 class OperationHooks(Hooks):
     kind = HookKind.OPERATION
 
-    components: Callable[[Context], Iterable[Component]] = lambda context: ()
     secret_facts: Callable[[Inventory], Iterable[Fact[Mapping[str, Secret]]]] = lambda inventory: ()
     """The queries for its secrets on a db host, which return them by their names in the credentials file."""
-    kept_by_destroy: Callable[[Context], Iterable[str]] = lambda context: ()
     site_identity: Callable[[Runtime], SiteIdentity | None] = lambda runtime: None
     reinitialize_from_backup: Callable[[Runtime, str], str] | None = None
     """Replaces the data of this replica, and returns a summary."""

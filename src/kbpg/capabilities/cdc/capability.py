@@ -15,7 +15,6 @@ CDC = Capability(
     ),
     hooks={
         HookKind.SERVICE: "kbpg.capabilities.cdc.service_hooks:HOOKS",
-        HookKind.SWITCHOVER: "kbpg.capabilities.cdc.switchover_hooks:HOOKS",
         HookKind.INSTALL: "kbpg.capabilities.cdc.install_hooks:INSTALL",
         HookKind.DIAGNOSIS: "kbpg.capabilities.cdc.diagnosis:DIAGNOSIS",
         HookKind.DRILL: "kbpg.capabilities.cdc.soak:HOOKS",

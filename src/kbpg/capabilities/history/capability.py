@@ -22,7 +22,6 @@ HISTORY = Capability(
         ),
     ),
     hooks={
-        HookKind.OPERATION: "kbpg.capabilities.history.operation_hooks:HOOKS",
         HookKind.STATUS: "kbpg.capabilities.history.status:STATUS",
         HookKind.DIAGNOSIS: "kbpg.capabilities.history.diagnosis:DIAGNOSIS",
         HookKind.DRILL: "kbpg.capabilities.history.soak:HOOKS",

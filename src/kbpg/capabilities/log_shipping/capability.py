@@ -11,7 +11,6 @@ LOG_SHIPPING = Capability(
         ),
     ),
     hooks={
-        HookKind.OPERATION: "kbpg.capabilities.log_shipping.operation_hooks:HOOKS",
         HookKind.STATUS: "kbpg.capabilities.log_shipping.status:STATUS",
         HookKind.DIAGNOSIS: "kbpg.capabilities.log_shipping.diagnosis:DIAGNOSIS",
         HookKind.DRILL: "kbpg.capabilities.log_shipping.soak:HOOKS",

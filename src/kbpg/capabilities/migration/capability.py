@@ -20,8 +20,8 @@ MIGRATION = Capability(
         ),
     ),
     hooks={
-        HookKind.SERVICE: "kbpg.capabilities.migration.services.hooks:HOOKS",
-        HookKind.INSTALL: "kbpg.capabilities.migration.install_hooks:INSTALL",
+        HookKind.SERVICE: "kbpg.capabilities.migration.services.state:HOOKS",
+        HookKind.INSTALL: "kbpg.capabilities.migration.leftovers:INSTALL",
         HookKind.OPERATION: "kbpg.capabilities.migration.operations.hooks:HOOKS",
         HookKind.STATUS: "kbpg.capabilities.migration.health.status:STATUS",
         HookKind.DIAGNOSIS: "kbpg.capabilities.migration.health.diagnosis:DIAGNOSIS",

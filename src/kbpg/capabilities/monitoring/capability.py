@@ -23,7 +23,6 @@ MONITORING = Capability(
     ),
     hooks={
         HookKind.INSTALL: "kbpg.capabilities.monitoring.install_hooks:INSTALL",
-        HookKind.OPERATION: "kbpg.capabilities.monitoring.operation_hooks:HOOKS",
         HookKind.DIAGNOSIS: "kbpg.capabilities.monitoring.diagnosis:DIAGNOSIS",
     },
 )

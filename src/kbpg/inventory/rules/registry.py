@@ -1,4 +1,4 @@
-"""How a rule is declared."""
+"""What all rules share: their declaration, and the check for duplicates."""
 
 from __future__ import annotations
 

@@ -12,6 +12,7 @@ from kbpg.common.errors import Refused
 from kbpg.common.phases import Begins, Phase, RecordedProgress
 from kbpg.engine.context import Context, SiblingCluster
 from kbpg.on_host.migration import FENCED, UPGRADE
+from kbpg.services.hooks import ServiceHooks
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import IMPORT_STATE, UPGRADE_STATE, StateFile, is_plain_name, newest_of
 
@@ -357,3 +358,6 @@ def observed_upgrade(context: Context, facts: Facts) -> Upgrade | None:
     """Return the upgrade in progress, with the version that `serving_context` has found to serve clients."""
     upgrade = find_upgrade(context, facts)
     return replace(upgrade, serving=context.serving_major) if upgrade and context.sibling else upgrade
+
+
+HOOKS = ServiceHooks(serving_context=serving_context)
