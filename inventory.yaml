@@ -377,7 +377,7 @@ prepare:
   #allowed_clients: null
   # Disk space that must be free under base_dir.
   #minimum_disk: 5GB
-  # Seconds by which the hosts' clocks may differ; Raft's leases depend on them.
+  # Seconds by which the hosts' clocks may differ; recovery targets and logs depend on them.
   #max_clock_skew: 0.5
 
 # Commands with which kbpg drill powers a host off and on. Each is a list of arguments, run on the controller; {host}

@@ -100,7 +100,6 @@ RULES = """\
 - Addresses must be IPv4 addresses, not names, because Raft compares them as strings. Loopback, multicast, link-local
   and unspecified addresses are rejected.
 - Patroni requires `loop_wait + 2 * retry_timeout <= ttl`.
-- With a `ttl` below 20 s, `prepare.max_clock_skew` must be at most `ttl - loop_wait - retry_timeout - 1`.
 - Ports on the same host must differ: `postgresql`, `patroni`, `raft` and SSH on the db hosts; `primary`,
   `replicas`, `stats`, `pgbouncer` and SSH on the proxies.
 - A host cannot be named `ca` or `kbpg`, because kbpg already uses certificate files with these names.

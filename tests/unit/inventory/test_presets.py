@@ -88,10 +88,6 @@ def test_an_explicit_key_overrides_the_preset() -> None:
         ("failover: balanced\ntimers: {ttl: 20}", "timers.ttl: Patroni requires"),
         ("failover: tolerant\nhaproxy: {check_interval: 500}", "expected no more than check_interval"),
         ("failover: tolerant\ntimers: 5", "timers: expected keys and values"),
-        (
-            "failover: instant\nprepare: {max_clock_skew: 5}",
-            "max_clock_skew: expected 4 or less with a ttl of 10 s",
-        ),
     ],
 )
 def test_invalid_presets_and_conflicting_keys_are_refused(more: str, words: str) -> None:
@@ -100,8 +96,8 @@ def test_invalid_presets_and_conflicting_keys_are_refused(more: str, words: str)
     assert [problem for problem in caught.value.problems if words in problem], caught.value.problems
 
 
-def test_clock_skew_is_limited_only_with_a_short_ttl() -> None:
-    assert inventory("failover: instant\nprepare: {max_clock_skew: 4}").timers.ttl == 10
+def test_clock_skew_is_not_limited_by_the_ttl() -> None:
+    assert inventory("failover: instant\nprepare: {max_clock_skew: 60}").timers.ttl == 10
     assert inventory("prepare: {max_clock_skew: 60}").prepare.max_clock_skew == 60
 
 

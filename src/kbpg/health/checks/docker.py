@@ -15,15 +15,10 @@ def check_docker_daemon(snapshot: Snapshot) -> Iterable[Observation]:
     for host in snapshot.connected_hosts:
         why = snapshot.query_error(snapshot.containers_fact(host.name), host.name)
         system = snapshot.facts.get_or_none(SystemFact(), host.name)
-        if not why.startswith(("Docker", "no response within")) or snapshot.unresponsive_reason(host.name):
+        if system and system.docker == "missing":
+            yield _report_missing_docker(snapshot, host.name)
             continue
-        if why == "Docker is not installed":
-            yield Observation(
-                host.name,
-                why,
-                remedy=f"{{kbpg}} step 01 --host {host.name}",
-                repair=step_repair("01", host.name, f"install Docker on {host.name}"),
-            )
+        if not why.startswith(("Docker", "no response within")) or snapshot.unresponsive_reason(host.name):
             continue
         said = (system.docker_error,) if system and system.docker_error else ()
         yield Observation(
@@ -37,6 +32,16 @@ def check_docker_daemon(snapshot: Snapshot) -> Iterable[Observation]:
                 f"start the Docker daemon on {host.name}, which also starts its containers",
             ),
         )
+
+
+def _report_missing_docker(snapshot: Snapshot, host: str) -> Observation:
+    seen = "Docker is not installed"
+    command = f"{{kbpg}} step 01 --host {host}"
+    if not snapshot.inventory.prepare.install_docker:
+        return Observation(host, seen, remedy=f"install Docker on {host}, then {command}")
+    return Observation(
+        host, seen, remedy=command, repair=step_repair("01", host, f"install Docker on {host}")
+    )
 
 
 def check_docker_live_restore(snapshot: Snapshot) -> Iterable[Observation]:

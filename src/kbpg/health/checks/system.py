@@ -62,7 +62,7 @@ SYSTEM_CHECKS = (
         "clock-skew",
         "the clocks are out of sync",
         Severity.CRITICAL,
-        "each node times Raft leases by its own clock, so the leader lock can expire early or late by the skew",
+        "commits and logs carry their host's time, so a point-in-time recovery can miss its target by the skew",
         "chronyc makestep",
         check_clocks,
     ),

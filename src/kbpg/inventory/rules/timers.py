@@ -8,9 +8,6 @@ from kbpg.inventory.model import Inventory
 from kbpg.inventory.rules.registry import Violation, rule
 from kbpg.inventory.services import UNPATCHED_MIN_TTL
 
-SHUTDOWN_SECONDS = 1
-"""Seconds that a primary needs to stop PostgreSQL after giving up the lock, as in on_host/node/watchdog.py."""
-
 
 @rule("timers.ttl", "timers.loop_wait", "timers.retry_timeout")
 def check_timers(inventory: Inventory) -> Iterator[Violation]:
@@ -39,19 +36,6 @@ def check_replica_max_delay(inventory: Inventory) -> Iterator[Violation]:
         yield (
             ("haproxy", "replica_max_delay"),
             f"expected 0 or at least 5, got {seconds}: it is not measured that exactly",
-        )
-
-
-@rule("timers.ttl", "timers.loop_wait", "timers.retry_timeout", "prepare.max_clock_skew")
-def check_max_clock_skew(inventory: Inventory) -> Iterator[Violation]:
-    """The primary and the Raft leader each compute the leader lock's expiry from their own clock."""
-    t, skew = inventory.timers, inventory.prepare.max_clock_skew
-    margin = t.ttl - t.loop_wait - t.retry_timeout - SHUTDOWN_SECONDS
-    if t.ttl < UNPATCHED_MIN_TTL and skew > margin:
-        yield (
-            ("prepare", "max_clock_skew"),
-            f"expected {margin} or less with a ttl of {t.ttl} s, got {skew:g}: a replica could be promoted before "
-            "the old primary has stopped",
         )
 
 

@@ -119,7 +119,7 @@ def check_clock_skew(subject: PreflightSubject) -> PreflightProblem | None:
         return None
     return PreflightProblem(
         f"{abs(away):.3f} s {'ahead of' if away > 0 else 'behind'} the other hosts, at most {limit:g} s is allowed",
-        "on the host: `chronyc tracking`, `chronyc makestep`; Raft's leases depend on the clock",
+        "on the host: `chronyc tracking`, `chronyc makestep`; recovery targets and logs depend on the clock",
     )
 
 
