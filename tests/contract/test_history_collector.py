@@ -172,7 +172,7 @@ def test_lock_queue_is_attributed_to_its_head(node, collector):
     blocked = {each.waiting.text: each for each in history.blocking(ALWAYS)}["select $1 from items"]
     assert (blocked.blocker.pid, blocked.blocker.application, blocked.seconds) == (pid, "report", 60)
     assert blocked.blocker.statement.text == "select from items where name = $1"
-    assert [point.average_sessions["Lock"] for point in history.load(ALWAYS)] == [2]
+    assert [point.seconds["Lock"] / point.recorded_seconds for point in history.load(ALWAYS)] == [2]
     assert not any(b"hunter2" in path.read_bytes() for path in collector.host.files())
 
 

@@ -185,7 +185,8 @@ def test_run_raises_on_failure_unless_check_is_false(host: Writer) -> None:
     with pytest.raises(CommandFailed) as caught:
         host.run(["false"])
     assert caught.value.host == host.name
-    assert (caught.value.command, caught.value.status) == ("false", 1)
+    assert caught.value.status == 1
+    assert "`false` failed" in str(caught.value)
     assert host.run(["false"], check=False).status == 1
 
 

@@ -29,4 +29,4 @@ def answers_of(
     reading = ScriptOutput(composed)
     reading.add_output(True, done.stdout)
     assert reading.add_output(False, done.stderr)
-    return reading.outputs_by_key(0)
+    return reading.outputs_by_key()

@@ -139,7 +139,6 @@ class CommandFailed(HostError):
     def __init__(self, host: str, command: str, exit_code: int, output: str, stdout: str = "") -> None:
         last = [line for line in output.strip().splitlines() if line.strip()][-8:]
         super().__init__(host, f"`{command}` failed with exit code {exit_code}", detail=last)
-        self.command = command
         self.status = exit_code
         self.output = output
         self.stdout = stdout

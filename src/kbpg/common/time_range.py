@@ -25,10 +25,6 @@ class RequestedRange:
     since: datetime
     until: datetime
 
-    @property
-    def duration(self) -> timedelta:
-        return self.until - self.since
-
     def __str__(self) -> str:
         is_one_day = self.since.date() == self.until.date()
         until = f"{self.until:%H:%M:%S}" if is_one_day else f"{self.until:%Y-%m-%d %H:%M:%S}"

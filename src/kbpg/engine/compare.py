@@ -85,7 +85,6 @@ class ResourceOutcome:
     impact: Impact = Impact.NONE
     error: KbpgError | None = None
     commands: tuple[str, ...] = ()
-    seconds: float = 0.0
     admissions: tuple[Admission, ...] = ()
 
     @classmethod
@@ -98,7 +97,6 @@ class ResourceOutcome:
         lines: tuple[str, ...] | None = None,
         error: KbpgError | None = None,
         commands: tuple[str, ...] = (),
-        seconds: float = 0.0,
     ) -> ResourceOutcome:
         """Return the outcome of a compared resource. `lines` default to its difference."""
         item = found.placed
@@ -112,7 +110,6 @@ class ResourceOutcome:
             found.impact,
             error,
             commands,
-            seconds,
             found.admissions,
         )
 

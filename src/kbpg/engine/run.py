@@ -186,7 +186,6 @@ def _fix_resource(
 ) -> ResourceOutcome:
     assert found.change is not None  # noqa: S101 (only differences are fixed)
     Progress(runtime.say).begin(ApplyPhase.FIX)
-    started = time.monotonic()
     for host in recorded.values():
         host.ran.clear()
     try:
@@ -197,9 +196,7 @@ def _fix_resource(
         error.detail = (*error.detail, *collect_failure_details(found, runtime))
         raise
     ran = tuple(command for host in recorded.values() for command in host.ran)
-    return ResourceOutcome.from_comparison(
-        step, found, Status.CHANGED, commands=ran, seconds=time.monotonic() - started
-    )
+    return ResourceOutcome.from_comparison(step, found, Status.CHANGED, commands=ran)
 
 
 # --- Runs ---

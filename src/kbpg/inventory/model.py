@@ -28,7 +28,7 @@ from kbpg.inventory.cdc import Publication, Slot
 from kbpg.inventory.consensus import STORE_PROFILES, StoreProfile
 from kbpg.inventory.document import Loc, Yaml11Boolean, ZeroPaddedNumber, format_value
 from kbpg.inventory.external_etcd import ExternalEtcd
-from kbpg.inventory.hosts import DbHost, Host, ProxyHost, Role, Ssh, SshSettings
+from kbpg.inventory.hosts import DbHost, Host, ProxyHost, Ssh, SshSettings
 from kbpg.inventory.log_shipping import LogShipping
 from kbpg.inventory.maintenance import Maintenance
 from kbpg.inventory.monitoring import Monitoring
@@ -510,9 +510,6 @@ class Inventory(Section):
         """Raises `UsageError`."""
         if not self.is_db(name):
             raise UsageError(f"{name} is not a db host", hint=f"db hosts: {', '.join(map(str, self.db))}")
-
-    def host_roles(self, name: str) -> frozenset[Role]:
-        return frozenset(host.role for host in (*self.db, *self.proxies) if host.name == name)
 
     def is_repository_host(self, name: str) -> bool:
         return self.repository_host is not None and self.repository_host.name == name

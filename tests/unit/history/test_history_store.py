@@ -66,7 +66,8 @@ def test_idle_minute_has_a_point_and_a_gap_has_none(new_host):
     host.store.add(minute(0, (1, 2), seconds=30))
     host.store.add(Minute("db-1", 120, 60))
     load = read(host).load(TimeRange(0, HOUR))
-    assert {point.range.start: point.average_sessions for point in load} == {0: {"IO": 2}, 120: {}}
+    assert {point.range.start: point.seconds for point in load} == {0: {"IO": 60}, 120: {}}
+    assert [point.recorded_seconds for point in load] == [30, 60]
     series = read(host).series(TimeRange(0, HOUR), StatementFilter(queryid=2))
     assert [point.usage.calls for point in series] == [30, 0]
 

@@ -45,12 +45,11 @@ def test_output_is_parsed_at_any_chunk_size(shell: str, size: int) -> None:
         done = reading.add_output(True, stdout[start : start + size])
 
     assert done
-    answers = reading.outputs_by_key(1.5)
+    answers = reading.outputs_by_key()
     assert [(answers[key].status, answers[key].stdout) for key in ("q0", "q1")] == [(0, "a\n"), (9, "c")]
     assert answers["q2"].stdout == ""
     assert answers["q2"].status != 0
     assert answers["q0"].stderr == "b\n"
-    assert answers["q0"].seconds == 1.5
 
 
 @pytest.mark.external
@@ -78,7 +77,7 @@ def test_any_text_round_trips(texts: list[str]) -> None:
     reading, stdout, stderr = executed(*(f"printf %s {quoted(text)}" for text in texts))
     reading.add_output(True, stdout)
     reading.add_output(False, stderr)
-    assert [answer.stdout for answer in reading.outputs_by_key(0).values()] == texts
+    assert [answer.stdout for answer in reading.outputs_by_key().values()] == texts
 
 
 @pytest.mark.external
@@ -94,7 +93,7 @@ def test_no_fragment_breaks_another(scripts: list[str]) -> None:
     reading.add_output(True, done.stdout)
     reading.add_output(False, done.stderr)
     assert reading.is_complete
-    assert reading.outputs_by_key(0)["last"].stdout == "here\n"
+    assert reading.outputs_by_key()["last"].stdout == "here\n"
 
 
 # --- queries that share processes --------------------------------------------------------------------

@@ -102,7 +102,7 @@ class Served(FakeHost):
     def run(self, argv: Sequence[str], **options: Any) -> Output:
         assert list(argv) == signal_container_command("patroni", "HUP")
         self.reloads += 1
-        return Output(0, "", "", 0.0)
+        return Output(0, "")
 
 
 @pytest.mark.parametrize("takes", [1, 2])

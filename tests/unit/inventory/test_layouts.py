@@ -26,11 +26,6 @@ def inventory(db=(1, 2, 3), proxies=(1, 2, 3), cluster=None, **sections):
 def test_a_combined_host_is_one_host_with_the_ports_of_both_roles():
     found = inventory(proxies=(1, 4), backup={"repositories": [{"type": "host", "host": "h1"}]})
     assert [host.name for host in found.hosts] == ["h1", "h2", "h3", "h4"]
-    assert [sorted(found.host_roles(name)) for name in ("h1", "h2", "h4")] == [
-        ["db", "proxy"],
-        ["db"],
-        ["proxy"],
-    ]
     assert {rule.port for rule in port_rules(found, found.host("h1"))} == {
         7000,
         8008,

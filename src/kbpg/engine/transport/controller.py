@@ -40,7 +40,7 @@ class LocalHost(Writer):
         composed = host.compose_script(list(questions), secrets.token_hex(16))
         if not composed.keys:
             return {}
-        status, stdout, stderr, seconds = self._execute(
+        status, stdout, stderr = self._execute(
             ("sh", "-s"), composed.text, timeout, shown=("read", *composed.keys)
         )
         reading = host.ScriptOutput(composed)
@@ -50,7 +50,7 @@ class LocalHost(Writer):
             raise HostError(
                 self.name, f"the fact-gathering script exited early at `{reading.current_query_key()}`"
             )
-        return reading.outputs_by_key(seconds)
+        return reading.outputs_by_key()
 
     def run(
         self,
@@ -61,8 +61,8 @@ class LocalHost(Writer):
         check: bool = True,
     ) -> Output:
         """Run one command. Raises `CommandFailed` when `check`, `CommandTimeout`, `HostError`."""
-        status, stdout, stderr, seconds = self._execute(argv, stdin, timeout, shown=argv)
-        output = Output(status, _decode_output(stdout), _decode_output(stderr), seconds)
+        status, stdout, stderr = self._execute(argv, stdin, timeout, shown=argv)
+        output = Output(status, _decode_output(stdout), _decode_output(stderr))
         if check and not output.ok:
             raise self._command_failed_error(argv, status, output.stderr or output.stdout, output.stdout)
         return output
@@ -94,7 +94,7 @@ class LocalHost(Writer):
     def write(self, path: str, content: bytes, *, owner: str, mode: int) -> None:
         argv = host.atomic_write_command(path, size=len(content), owner=owner, mode=mode)
         shown = ("write", path, owner, f"{mode:04o}")
-        status, _, stderr, _ = self._execute(argv, content, DEFAULT_TIMEOUT, shown=shown)
+        status, _, stderr = self._execute(argv, content, DEFAULT_TIMEOUT, shown=shown)
         if status != 0:
             raise self._command_failed_error(shown, status, _decode_output(stderr))
 
@@ -122,7 +122,7 @@ class LocalHost(Writer):
 
     def _execute(
         self, argv: Sequence[str], stdin: bytes | Iterator[bytes], timeout: float, *, shown: Sequence[str]
-    ) -> tuple[int, bytes, bytes, float]:
+    ) -> tuple[int, bytes, bytes]:
         started = time.monotonic()
         status: int | str = "failed"
         process = self._start_process(argv)
@@ -138,7 +138,7 @@ class LocalHost(Writer):
         finally:
             _kill_and_close_pipes(process)
             self._journal.record(self.name, tuple(shown), status=status, seconds=time.monotonic() - started)
-        return int(status), stdout, stderr, time.monotonic() - started
+        return int(status), stdout, stderr
 
     def _start_process(self, argv: Sequence[str]) -> subprocess.Popen[bytes]:
         pipe = subprocess.PIPE

@@ -102,12 +102,11 @@ DEFAULT_TIMEOUT = 60.0
 
 @dataclass(frozen=True)
 class Output:
-    """The result of a command: exit status, output and duration in seconds."""
+    """The result of a command: exit status and output."""
 
     status: int
     stdout: str
     stderr: str = ""
-    seconds: float = 0.0
 
     @property
     def ok(self) -> bool:
@@ -353,7 +352,7 @@ class ScriptOutput:
         """Return the end of the output, for the error message if the script exits early."""
         return bytes(self._stderr or self._stdout)[-500:].decode(errors="replace")
 
-    def outputs_by_key(self, seconds: float) -> dict[str, Output]:
+    def outputs_by_key(self) -> dict[str, Output]:
         """Return the output of each query by key. Invalid UTF-8 is replaced."""
         parts = self._mark.split(bytes(self._stdout))
         errors = bytes(self._stderr).split(self._error_mark)
@@ -363,7 +362,6 @@ class ScriptOutput:
                 status=int(parts[2 * index + 1]),
                 stdout=parts[2 * index].decode(errors="replace"),
                 stderr=errors[index].decode(errors="replace"),
-                seconds=seconds,
             )
             outputs.append(outputs[-1] if output.status == SAME_OUTPUT else output)
         return dict(zip(self._keys, outputs, strict=True))

@@ -182,16 +182,16 @@ def _read_response(connection: http.client.HTTPConnection, secure: bool) -> tupl
     return answer.status, text
 
 
-def fetch_server_certificate(reader: Reader, port: int, timeout: float = REQUEST_TIMEOUT) -> str | None:
+def fetch_server_certificate(reader: Reader, port: int) -> str | None:
     """Return the PEM certificate that the REST API on `reader` presents, or None if it does not use TLS.
 
     Raises `OSError` if it does not respond, or presents a certificate from another CA.
     """
     if reader.trust is None:
         return None
-    stream = reader.open_tcp(port, timeout=timeout)
+    stream = reader.open_tcp(port, timeout=REQUEST_TIMEOUT)
     try:
-        stream.settimeout(timeout)
+        stream.settimeout(REQUEST_TIMEOUT)
         return fetch_peer_certificate(stream, reader.trust.ssl_context_with_client_cert, reader.address)
     except ssl.SSLCertVerificationError:
         raise

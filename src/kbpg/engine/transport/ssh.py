@@ -122,7 +122,7 @@ class SshHost(Writer):
             if not reading.is_complete:
                 raise self._incomplete_script_error(reading, session, seconds, timeout)
             record.status = 0
-            return reading.outputs_by_key(seconds)
+            return reading.outputs_by_key()
 
     def with_min_timeout(self, seconds: float) -> SshHost:
         patient = copy.copy(self)
@@ -197,12 +197,12 @@ class SshHost(Writer):
         check: bool,
     ) -> Output:
         """Run `argv`. `shown` is the command as it appears in errors and in the journal."""
-        outputs, started = {STDOUT: bytearray(), STDERR: bytearray()}, time.monotonic()
+        outputs = {STDOUT: bytearray(), STDERR: bytearray()}
         with self._running(argv, shown, stdin, timeout) as session:
             for stream, data in session.iter_output():
                 outputs[stream] += data
         stdout, stderr = (data.decode(errors="replace") for data in outputs.values())
-        output = Output(session.wait_for_exit_status(), stdout, stderr, time.monotonic() - started)
+        output = Output(session.wait_for_exit_status(), stdout, stderr)
         if check and not output.ok:
             raise self._command_failed_error(shown, output.status, stderr or stdout, stdout)
         return output

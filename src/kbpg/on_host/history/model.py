@@ -110,10 +110,6 @@ class LoadPoint:
     recorded_seconds: int
     seconds: dict[str, int]
 
-    @property
-    def average_sessions(self) -> dict[str, float]:
-        return {wait_type: seconds / self.recorded_seconds for wait_type, seconds in self.seconds.items()}
-
 
 @dataclass(frozen=True)
 class WaitTotal:

@@ -82,7 +82,7 @@ class DataDirectoryOwner(Resource):
     def __init__(self, path: str, *, uid: int, gid: int) -> None:
         self.id = f"data directory:{path}"
         self._path = path
-        self._uid, self._owner = uid, f"{uid}:{gid}"
+        self._owner = f"{uid}:{gid}"
         self._fact = DataDirectoryFact(path, uid)
         self.facts = (self._fact,)
 

@@ -532,14 +532,14 @@ def remove_rules(runtime: Runtime) -> None:
     runtime.host.run(["sh", "-c", REMOVE_RULES_SCRIPT, "kbpg-firewall", GUARD_FILE_PREFIX])
 
 
-def load_rules(runtime: Runtime, content: bytes, seconds: float = GUARD_SECONDS) -> None:
+def load_rules(runtime: Runtime, content: bytes) -> None:
     """Load the rules on the host, and confirm them with a separate command.
 
     Raises `CommandFailed` if nft rejects them, in which case nothing has changed, and `NotConverged` if the host
-    removed them because the confirmation did not arrive within `seconds`.
+    removed them because the confirmation did not arrive within `GUARD_SECONDS`.
     """
     token = secrets.token_hex(4)
-    argv = ["sh", "-c", _LOAD_SCRIPT, "kbpg-firewall", GUARD_FILE_PREFIX, token, f"{seconds:g}"]
+    argv = ["sh", "-c", _LOAD_SCRIPT, "kbpg-firewall", GUARD_FILE_PREFIX, token, str(GUARD_SECONDS)]
     loaded = runtime.host.run(argv, stdin=content, check=False)
     if not loaded.ok:
         raise CommandFailed(runtime.place, "nft -f (firewall rules)", loaded.status, loaded.stderr)
@@ -549,7 +549,7 @@ def load_rules(runtime: Runtime, content: bytes, seconds: float = GUARD_SECONDS)
     )
     if not confirmed.ok:
         raise NotConverged(
-            f"the host removed the new firewall rules because kbpg did not confirm them within {seconds:g} s",
+            f"the host removed the new firewall rules because kbpg did not confirm them within {GUARD_SECONDS} s",
             hint="all ports are open again; check the network path to the host, then run kbpg again",
         )
 

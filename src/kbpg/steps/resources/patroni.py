@@ -533,7 +533,6 @@ class PendingRestart(Resource):
     id = "patroni:restart"
 
     def __init__(self, context: Context) -> None:
-        self._context = context
         self._node = NodeFact(context.inventory.ports.patroni)
         self._leader = PrimarySettings(context)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import socket
 import ssl
 from collections.abc import Callable
@@ -29,8 +28,6 @@ from kbpg.on_host.node.threads import run_essential
 from kbpg.on_host.node.tls import RestCertificates
 
 HOOKS = HookSet()
-
-logger = logging.getLogger("kbpg")
 
 
 class Process:
