@@ -128,3 +128,70 @@ def test_a_target_in_the_first_missing_segment_is_refused():
     assert plan(Target("lsn", format_lsn(SIZE - 1))).lsn == SIZE - 1
     with pytest.raises(AgentError, match="missing segment"):
         plan(Target("lsn", format_lsn(SIZE)))
+
+
+def archive(backups, segments, commits=(), timelines=()):
+    """Return a planner whose commits can be read only from the segments that contain them."""
+    catalog = Catalog(backups, set(segments), {each.timeline: each for each in timelines})
+    return Planner(catalog, lambda _, number: [each for each in commits if each.lsn // SIZE == number])
+
+
+def test_latest_includes_a_commit_directly_after_the_backup():
+    planner = archive([backup(0, 100)], [segment(0)], [WalRecord(100, 7, at(1))])
+    assert planner.plan(Target(), 1).lsn == 100
+
+
+def test_a_backup_is_used_only_from_its_end():
+    assert plan(Target("lsn", format_lsn(198)), timelines={}).backup == "b0"
+    earliest = BACKUPS[1].earliest_recovery_target
+    assert plan(Target("time", earliest.isoformat()), timelines={}).backup == "b20"
+
+
+def test_a_backup_that_ends_with_its_segment_needs_no_further_one():
+    planner = archive([backup(0, SIZE)], [segment(0)])
+    assert planner.plan(Target(), 1).lsn == SIZE - 1
+
+
+def test_latest_stops_at_the_fork_if_the_new_timeline_has_no_segment():
+    """The former primary has archived a commit that the new one never received."""
+    fork = 2 * SIZE + 200
+    kept = WalRecord(fork - 100, 7, at(1))
+    abandoned = WalRecord(fork, 8, at(2))
+    timelines = [history(2, (1, SIZE + 100)), history(3, (1, SIZE + 100), (2, fork))]
+    segments = [segment(0), segment(1, 2), segment(2, 2)]
+    found = archive([backup(0)], segments, [kept, abandoned], timelines).plan(Target(), 3)
+    assert (found.timeline, found.lsn) == (2, kept.lsn)
+
+
+def test_latest_includes_commits_between_two_failovers_in_one_segment():
+    commit = WalRecord(SIZE + 200, 7, at(1))
+    timelines = [history(2, (1, SIZE + 100)), history(3, (1, SIZE + 100), (2, SIZE + 300))]
+    found = archive([backup(0)], [segment(0), segment(1, 2)], [commit], timelines).plan(Target(), 3)
+    assert (found.timeline, found.lsn) == (2, commit.lsn)
+
+
+def test_latest_is_refused_if_wal_between_two_failovers_is_missing():
+    timelines = [history(2, (1, 200)), history(3, (1, 200), (2, 3 * SIZE + 100))]
+    with pytest.raises(AgentError, match="missing segment"):
+        archive([backup(0)], [segment(0, 2)], timelines=timelines).plan(Target(), 3)
+
+
+@pytest.mark.parametrize(
+    "first", [backup(0), backup(0, SIZE + 50, damaged="a page")], ids=["without WAL", "damaged"]
+)
+def test_the_window_starts_with_the_first_restorable_backup(first):
+    second = backup(10, SIZE + 100)
+    window = archive([first, second], [segment(1)]).recovery_window(1, Position(1, SIZE + 200, at(20)))
+    assert window == [(second.earliest_recovery_target, None)]
+
+
+def test_a_gap_without_a_later_backup_has_no_end():
+    (gap,) = archive([backup(0)], [segment(0), segment(3)]).describe_gaps(1)
+    assert gap == {"first": segment(1), "last": segment(2), "from": at(0).isoformat(), "to": None}
+
+
+def test_a_time_after_the_last_commit_stops_there_although_a_later_backup_exists():
+    """With a time as its target, recovery would fail for lack of a later commit."""
+    planner = archive(BACKUPS[:2], [segment(0)], [WalRecord(100, 7, at(1))])
+    found = planner.plan(Target("time", at(10).isoformat()), 1)
+    assert (found.backup, found.lsn, found.time) == ("b0", 100, "")

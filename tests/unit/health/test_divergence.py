@@ -32,6 +32,7 @@ def diagnose(first: Branch | None, second: Branch) -> Finding:
         (branch(2, 0x90, "1 0/50"), branch(3, 0x70, "1 0/50"), "at 0/50 on timeline 1"),
         (branch(2, 0x90, "1 0/10"), branch(4, 0x70, "1 0/10\n2 0/20\n3 0/30"), "at 0/20 on timeline 2"),
         (branch(2, 0x90, "1 0/50"), branch(2, 0x70, "1 0/50"), "at or after 0/50 on timeline 1"),
+        (branch(1, 0x90), branch(1, 0x70), "at or after 0/0 on timeline 1"),
     ],
 )
 def test_the_point_of_divergence(first: Branch, second: Branch, where: str) -> None:
@@ -46,3 +47,10 @@ def test_transactions_count_more_than_the_timeline_and_the_wal() -> None:
 
 def test_no_node_is_recommended_without_a_comparison() -> None:
     assert diagnose(None, branch(2, 0x70, "1 0/50")).remedy.endswith("diagnose")
+
+
+def test_a_branch_is_read_from_a_primary_only() -> None:
+    fact = BranchFact(Scenario().context.superuser_login())
+    row = ("0000001A0000000000000000", "0/90", "700", {"0000001A.history": "1 0/50"})
+    assert fact.parse([row]) == branch(26, 0x90, "1 0/50")
+    assert fact.parse([]) is None

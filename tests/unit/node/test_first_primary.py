@@ -120,3 +120,10 @@ def test_when_a_raft_member_waits(files, quorum, tags, reason):
     assert startup.reason_to_wait(settings, None, replica_only=False) == expected
     settings.fetch_hosts_listed_by_primaries = list
     assert startup.reason_to_wait(settings, expected, replica_only=False) == expected
+
+
+def test_only_the_chosen_node_of_an_empty_store_skips_the_timeline_check():
+    assert not first_primary.is_deliberate_promotion(Node(ha()))
+    (startup.STATE / first_primary.CHOSEN).write_text(PREFIX)
+    assert first_primary.is_deliberate_promotion(Node(ha()))
+    assert not first_primary.is_deliberate_promotion(Node(ha(empty=False)))

@@ -60,14 +60,43 @@ def test_a_manual_failover_is_not_overruled_once_its_key_is_gone(node):
     assert node.check.may_promote()
 
 
-def test_only_a_node_that_has_seen_no_primary_waits_for_a_starting_patroni(node, monkeypatch):
+def test_only_a_node_that_has_seen_no_primary_waits_for_a_starting_patroni(node, clock):
     node.other = TimelineReport(refused=True)
-    assert not node.check.may_promote()
-    with monkeypatch.context() as later:
-        later.setattr(decisions, "STARTUP_WAIT", 0)
-        assert node.check.may_promote()
-
     node.check.observe_cluster(is_streaming=False)
     assert not node.check.may_promote()
     node.check.observe_cluster(is_streaming=True)
     assert node.check.may_promote()
+
+
+def test_the_wait_for_a_starting_patroni_is_limited(node, clock):
+    clock.sleep(100)
+    node.other = TimelineReport(refused=True)
+    assert not node.check.may_promote()
+    clock.sleep(decisions.STARTUP_WAIT)
+    assert node.check.may_promote()
+
+
+def test_a_lost_election_does_not_count_as_a_passed_check(node):
+    node.other = TimelineReport(3, "7")
+    assert not node.check.may_take_lock(lambda: True)
+    assert not node.check.may_promote()
+
+
+def test_a_passed_check_expires_with_the_lock(node, clock):
+    assert node.check.may_take_lock(lambda: True)
+    node.other = TimelineReport(3, "7")
+    clock.sleep(node.dcs.ttl)
+    assert not node.check.may_promote()
+
+
+def test_a_running_primary_may_take_its_lock_again(node):
+    node.other = TimelineReport(3, "7")
+    node.state_handler.is_primary = lambda: True
+    assert node.check.may_take_lock(lambda: True)
+
+
+def test_a_node_without_wal_reports_no_timeline(node, tmp_path):
+    data = node.state_handler.data_dir = tmp_path / "empty"
+    assert node.check.own_report() == TimelineReport()
+    (data / "pg_wal").mkdir(parents=True)
+    assert node.check.own_report() == TimelineReport()

@@ -3,8 +3,19 @@
 from __future__ import annotations
 
 import pytest
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import context, looking
 
-from kbpg.steps.resources.wal_position import WalPosition, most_advanced_host, parse_wal_position
+from kbpg.engine.transport.host import Output
+from kbpg.services.data_directory import DataFact, DataState
+from kbpg.services.layout import host_paths
+from kbpg.steps.resources.wal_position import (
+    NO_DATA,
+    WalPosition,
+    most_advanced_host,
+    parse_wal_position,
+    read_wal_positions,
+)
 
 CONTROL = """\
 pg_control version number:            1300
@@ -99,3 +110,14 @@ def test_the_most_advanced_node(positions: dict[str, WalPosition | str], chosen:
 
 def test_position_is_formatted_as_an_lsn() -> None:
     assert str(WalPosition(3, 0x1_0700_51C0)) == "timeline 3, 1/70051C0"
+
+
+@pytest.mark.parametrize("present", [True, False, None], ids=["data", "no data", "unknown"])
+def test_only_a_node_that_is_known_to_be_empty_holds_no_data(present: bool | None) -> None:
+    host = FakeHost("db-1")
+    host.programs["docker"] = lambda *_: Output(0, control())
+    data = DataFact(host_paths(context()).data_mount)
+    answers = {} if present is None else {data.key: DataState("/data", present, "16")}
+    positions = read_wal_positions(looking({"db-1": host}, context(), lambda _: answers))
+    assert positions["db-1"] == (NO_DATA if present is False else parse_wal_position(control()))
+    assert positions["db-2"] == "host is unreachable"

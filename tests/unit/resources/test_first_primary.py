@@ -3,15 +3,21 @@
 from dataclasses import replace
 
 import pytest
+from tests.fakes.fake_docker import with_docker
+from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context, hosts, knowing, looking
 
 from kbpg.common.errors import Refused
+from kbpg.engine.facts import NotKnown
+from kbpg.engine.transport.host import Output
 from kbpg.services.consensus import consensus_store
 from kbpg.services.data_directory import DataFact, DataState, ownership_record_path
 from kbpg.services.docker import DB_CONTAINERS
+from kbpg.services.external_etcd import key_prefix
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.layout import host_paths
-from kbpg.services.patroni import NodeFact, NodeStatus
+from kbpg.services.node_roles import patroni_config_fact
+from kbpg.services.patroni import NO_CONFIGURATION, ConfigFact, NodeFact, NodeStatus
 from kbpg.services.quorum import ConsensusMember
 from kbpg.steps.resources import first_primary
 from kbpg.steps.resources.wal_position import NO_DATA, WalPosition
@@ -19,6 +25,28 @@ from kbpg.steps.resources.wal_position import NO_DATA, WalPosition
 PRIMARY = NodeStatus("running", "primary", 1, "4", "7", False, False, False, ())
 BEHIND, AHEAD = WalPosition(2, 10, "7"), WalPosition(2, 20, "7")
 NODE, DOWN = NodeFact(8008).key, "host is unreachable"
+ETCD = context("consensus: etcd\n")
+CHOICE_FILE = host_paths(ETCD).first_primary_file
+HAS_KEYS = {"quorum": True, "empty": False, "unreported": None}
+"""The states in which a member responds."""
+
+
+def store_facts(given, states):
+    """Return the facts by host. `states` has one word for each db host."""
+    store = consensus_store(given)
+    paths = host_paths(given)
+
+    def answers(state):
+        member = ConsensusMember("x", True, 1, 1, 1, {}, has_keys=HAS_KEYS.get(state))
+        return {
+            DB_CONTAINERS.key: {},
+            DataFact(paths.data_mount).key: DataState("/data", state != "new", "16" * (state != "new")),
+            FileFact(ownership_record_path(paths.base)).key: FileState("0:0", 0o600, "", "{}"),
+            store.data_fact().key: state not in ("new", "lost"),
+            **({store.status_fact().key: member} if state in HAS_KEYS else {}),
+        }
+
+    return {n: answers(state) for n, state in zip(DATABASES, states.split(), strict=True) if state != "down"}
 
 
 @pytest.mark.parametrize("store", ["raft", "etcd"])
@@ -40,20 +68,68 @@ NODE, DOWN = NodeFact(8008).key, "host is unreachable"
 )
 def test_loss(store, states, problem):
     given = context(f"consensus: {store}\n")
-    kind, paths = consensus_store(given), host_paths(given)
+    loss = first_primary.StoreInspector(given).find_loss(knowing(store_facts(given, states), "cluster"))
+    assert str(loss or "").removeprefix(f"{consensus_store(given).title} ") == problem
 
-    def answers(state):
-        member = ConsensusMember("x", True, 1, 1, 1, {}, has_keys=state == "quorum")
-        return {
-            DataFact(paths.data_mount).key: DataState("/data", state != "new", "16" * (state != "new")),
-            FileFact(ownership_record_path(paths.base)).key: FileState("0:0", 0o600, "", "{}"),
-            kind.data_fact().key: state not in ("new", "lost"),
-            **({kind.status_fact().key: member} if state in ("quorum", "empty") else {}),
-        }
 
-    known = {n: answers(state) for n, state in zip(DATABASES, states.split(), strict=True) if state != "down"}
-    loss = first_primary.StoreInspector(given).find_loss(knowing(known, "cluster"))
-    assert str(loss or "").removeprefix(f"{kind.title} ") == problem
+@pytest.mark.parametrize(
+    ("config", "empty"),
+    [({"ttl": 10}, False), (NotKnown("timed out"), False), (NotKnown(NO_CONFIGURATION), True)],
+    ids=["configured", "unresponsive", "not configured"],
+)
+def test_patroni_is_queried_if_the_members_do_not_report_their_keys(config, empty):
+    known = store_facts(ETCD, "unreported unreported unreported")
+    known["db-1"][ConfigFact(8008).key] = config
+    assert bool(first_primary.StoreInspector(ETCD).find_loss(knowing(known, "cluster"))) is empty
+
+
+def test_a_responding_member_is_not_lost_although_its_directory_is_missing():
+    known = store_facts(ETCD, "lost lost lost")
+    for answers in known.values():
+        answers[consensus_store(ETCD).status_fact().key] = ConsensusMember(None, False, 1, 1, 1, {})
+    assert first_primary.StoreInspector(ETCD).find_loss(knowing(known, "cluster")) is None
+
+
+@pytest.mark.parametrize(
+    ("states", "choice", "converged"),
+    [
+        ("quorum quorum quorum", "", True),
+        ("empty empty empty", "", False),
+        ("empty empty empty", "/another/cluster/", False),
+        ("empty empty empty", key_prefix(ETCD.inventory), True),
+        ("stopped lost lost", key_prefix(ETCD.inventory), False),
+    ],
+)
+def test_a_choice_counts_only_for_its_cluster_and_without_old_members(states, choice, converged):
+    known = store_facts(ETCD, states)
+    if choice:
+        known["db-2"][FileFact(CHOICE_FILE).key] = FileState("0:0", 0o600, "", choice)
+    facts = knowing(known, "cluster")
+    resource = first_primary.FirstPrimary(ETCD)
+    assert (resource.have(facts) == resource.want(facts)) is converged
+
+
+def fix(states, limit=DATABASES):
+    """Apply the resource while db-2 runs as the primary, and return the hosts that may take the lock."""
+    limited = ETCD.limited_to(limit)
+    known = store_facts(limited, states)
+    known["db-2"][NODE] = PRIMARY
+    connected = {name: with_docker(FakeHost(name), host_paths(ETCD).raft_dir) for name in known}
+    runtime = looking(connected, limited, lambda name: known.get(name, {}))
+    first_primary.FirstPrimary(limited).fix(runtime, None)
+    return [name for name, host in connected.items() if CHOICE_FILE in host.files]
+
+
+@pytest.mark.parametrize(("states", "limit"), [("empty empty empty", "db-1"), ("lost stopped lost", "db-2")])
+def test_a_limit_must_include_the_chosen_node_and_every_member_to_reset(states, limit):
+    with pytest.raises(Refused, match="db-2 must be the primary"):
+        fix(states, [limit])
+
+
+def test_only_a_reset_needs_every_host():
+    assert fix("down empty empty", ["db-2"]) == ["db-2"]
+    with pytest.raises(Refused, match="db-1 may have commits"):
+        fix("down lost lost")
 
 
 @pytest.fixture
@@ -71,6 +147,7 @@ def choose(monkeypatch):
 def test_the_running_primary_or_the_most_advanced_node_is_chosen(choose):
     assert choose(BEHIND, DOWN, BEHIND, primaries=["db-3"]) == "db-3"
     assert choose(BEHIND, AHEAD, NO_DATA) == "db-2"
+    assert choose(NO_DATA, "could not read", NO_DATA) == "db-2"
     assert choose(WalPosition(1, 99, "7", was_primary=True), BEHIND, AHEAD) == "db-3"
     assert choose(AHEAD, replace(AHEAD, was_primary=True), AHEAD) == "db-2"
     assert choose(BEHIND, DOWN, AHEAD, without=["db-2"]) == "db-3"
@@ -89,6 +166,29 @@ def test_the_running_primary_or_the_most_advanced_node_is_chosen(choose):
 def test_no_node_is_chosen_if_another_may_be_ahead(choose, positions, primaries, message):
     with pytest.raises(Refused, match=message):
         choose(*positions, primaries=primaries)
+
+
+def test_no_node_is_chosen_while_the_inventory_lacks_a_db_host():
+    def choose_with(hba_rule):
+        config = FileState("0:0", 0o600, "", f"scope: {ETCD.inventory.cluster.name}\n{hba_rule}")
+        known = {"db-1": {NODE: PRIMARY, patroni_config_fact(ETCD).key: config}}
+        return first_primary.choose_first_primary(looking(hosts(), ETCD, lambda name: known.get(name, {})))
+
+    assert choose_with("host all replicator,rewind_user 192.0.2.99/32 reject") == "db-1"  # a former proxy
+    with pytest.raises(Refused, match=r"the inventory lacks the db host 192\.0\.2\.99"):
+        choose_with("host replication replicator 192.0.2.99/32 scram-sha-256")
+
+
+@pytest.mark.parametrize("reset", [False, True])
+def test_patroni_is_stopped_only_if_its_raft_log_is_reset(reset):
+    given = context("consensus: raft\n")
+    has_log = {type(consensus_store(given).data_fact()): lambda *_: Output(0, "")}
+    host = with_docker(FakeHost("db-1", answers=has_log), host_paths(given).raft_dir)
+    host.programs["test"] = lambda host, argv, _: Output(int(argv[1] not in host.directories), "")
+    host.containers["patroni"] = {"State": {"Status": "running"}, "Config": {"Cmd": ["guard.py"]}}
+    runtime = looking({"db-1": host}, given, lambda _: {DB_CONTAINERS.key: host.containers})
+    first_primary.prepare_empty_store(runtime, "db-1", reset=reset)
+    assert host.containers["patroni"]["State"]["Status"] == ("exited" if reset else "running")
 
 
 @pytest.mark.parametrize(
