@@ -7,6 +7,7 @@ from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
+from tests.fakes.clock import Clock
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, PROXIES, context, runtime
 
@@ -60,9 +61,8 @@ def well(name: str, lag: int | None = 0, *, state: str = "streaming", sync: str 
 
 
 @pytest.fixture(autouse=True)
-def _hasty(monkeypatch: pytest.MonkeyPatch) -> None:
+def _hasty(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> None:
     monkeypatch.setattr(module, "candidate_timeout", lambda _: 0.0)
-    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
 
 
 def test_replica_with_the_least_lag_is_chosen() -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 import pytest
+from tests.fakes.clock import Clock
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, PROXIES, context, runtime
 from tests.fakes.waiting import HANG_TIMEOUT, until
@@ -145,9 +146,8 @@ def test_replicas_are_checked_again_after_slow_checkpoints(
     assert scenario.asked[-5:-1] == ["checkpoint", "fitness", "rewinds", "pause"]
 
 
-def test_clients_are_not_paused_without_a_quorum(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clients_are_not_paused_without_a_quorum(scenario: Scenario, clock: Clock) -> None:
     """Raft would keep the request, and the primary would step down later without warning."""
-    monkeypatch.setattr("kbpg.cluster.patroni_change.ELECTION_TIMEOUT", 0.0, raising=False)
     alone = {member_status_fact(context()).key: ConsensusMember(None, False, 1, 9, 9, {})}
     hosts = {name: FakeHost(name) for name in (*DATABASES, *PROXIES)}
     with pytest.raises(NotConverged, match="nothing was changed: Raft has no quorum"):

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import pytest
+from tests.fakes.clock import Clock
 from tests.fakes.fake_host import FakeHost
 
 from kbpg.common.errors import NotConverged, Refused
 from kbpg.engine.transport.host import Output
-from kbpg.health import repair
 from kbpg.health.repair import start_docker
 
 NO, YES = Output(1, "", ""), Output(0, "", "")
@@ -53,7 +53,6 @@ def test_docker_is_not_started_without_systemd_or_if_already_running(fake: FakeH
     assert ["systemctl", "start", "docker"] not in [list(words) for words in fake.journal]
 
 
-def test_waiting_for_docker_to_start_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(repair, "DOCKER_START_TIMEOUT", -1.0)
+def test_waiting_for_docker_to_start_times_out(clock: Clock) -> None:
     with pytest.raises(NotConverged, match=r"timed out .* waiting for Docker on db-2 to start"):
         start_docker(host(starts=False))

@@ -41,16 +41,14 @@ def wait_through(states):
     return former_primary.await_former_primary(cluster, DONE)
 
 
-def test_it_waits_until_the_former_primary_runs_and_streams(monkeypatch):
-    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0)
+def test_it_waits_until_the_former_primary_runs_and_streams(clock):
     states = [*NOT_YET, (primary("db-1"), replica("running"))]
     assert wait_through(states)
     assert states == []
 
 
 @pytest.mark.parametrize("state", NOT_YET)
-def test_a_timeout_is_a_warning(monkeypatch, state):
-    monkeypatch.setattr(former_primary, "RESTART_TIMEOUT", 0)
-    result, warning = _format_switchover_result(DONE, rejoined=wait_through([state]))
+def test_a_timeout_is_a_warning(clock, state):
+    result, warning = _format_switchover_result(DONE, rejoined=wait_through([state] * 10_000))
     assert result.text.startswith("db-2 is now the primary;")
     assert warning.text.startswith("warning: db-1 is not streaming yet")

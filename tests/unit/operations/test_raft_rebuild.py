@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import yaml
+from tests.fakes.clock import Clock
 from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeFile, FakeHost
@@ -169,9 +170,7 @@ LOST = BeforeRebuild(Consensus(MEMBERS, {}), (), POSITIONS, dict.fromkeys(DATABA
 
 
 @pytest.fixture
-def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0)
-    monkeypatch.setattr(raft, "ELECTION_TIMEOUT", 0)
+def cluster(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> Cluster:
     monkeypatch.setattr(raft, "read_wal_position", lambda _, host: POSITIONS[host.name])
     asked: list[Any] = []
     monkeypatch.setattr(raft, "request_patroni_change", lambda *words: asked.append(words[2:4]))

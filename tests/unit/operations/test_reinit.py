@@ -43,6 +43,8 @@ from kbpg.services.quorum import ConsensusMember
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.services.volumes import MissingVolumesFact
 
+pytestmark = pytest.mark.usefixtures("clock")
+
 CONTEXT = context()
 PATHS = host_paths(CONTEXT)
 GB = 1 << 30
@@ -122,11 +124,6 @@ def cluster() -> Iterator[Cluster]:
             host.services["192.0.2.1", 5432] = postgresql.getsockname()
             found.hosts[name] = host
         yield found
-
-
-@pytest.fixture(autouse=True)
-def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0)
 
 
 def test_data_is_moved_between_stop_and_start_and_kept(cluster: Cluster) -> None:

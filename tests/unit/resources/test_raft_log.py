@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 import pytest
+from tests.fakes.clock import Clock
 from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context, looking
@@ -91,8 +92,7 @@ class Cluster:
 
 
 @pytest.fixture
-def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0)
+def cluster(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> Cluster:
     monkeypatch.setattr(raft, "directory_timestamp", lambda: "20261129T221500Z")
     return Cluster()
 
@@ -140,10 +140,9 @@ def test_losing_the_primary_keeps_the_log_and_restarts_patroni(cluster: Cluster)
     assert cluster.done() == [STOP, START]
 
 
-def test_member_that_does_not_rejoin_times_out(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(raft, "MEMBER_REJOIN_TIMEOUT", 0)
+def test_member_that_does_not_rejoin_times_out(cluster: Cluster, clock: Clock) -> None:
     cluster.joins = False
-    with pytest.raises(NotConverged, match="timed out after 0 s waiting for db-2 to rejoin Raft"):
+    with pytest.raises(NotConverged, match=r"timed out after \d+ s waiting for db-2 to rejoin Raft"):
         reset_raft_log(cluster.runtime(), "db-2")
 
 

@@ -20,6 +20,7 @@ from unittest.mock import Mock, patch
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.fakes.clock import Clock
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, HOSTS, context, knowing, runtime
 
@@ -597,20 +598,14 @@ def test_patroni_setting_is_waited_for_until_the_primary_reports_it(patroni: Pat
     assert looking.looked == 4
 
 
-def test_a_setting_that_raft_did_not_confirm_is_sent_again(
-    patroni: Patroni, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_setting_that_raft_did_not_confirm_is_sent_again(patroni: Patroni, clock: Clock) -> None:
     """It may still take effect later, so reporting a failure would mislead the user."""
-    monkeypatch.setattr("kbpg.cluster.patroni_change.POLL_INTERVAL", 0.0, raising=False)
     patroni.answers = iter([(409, PAGE), (503, PAGE), (200, "")])
     fixed(patroni, {**right(), "ttl": 60}, [everywhere("12:00"), {"db-2": right()}])
     assert [body for _, _, body, _ in patroni.asked] == [{"ttl": 20}] * 3
 
 
-def test_a_parameter_is_waited_for_until_every_node_has_read_it(
-    patroni: Patroni, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
+def test_a_parameter_is_waited_for_until_every_node_has_read_it(patroni: Patroni, clock: Clock) -> None:
     config = right()
     config["postgresql"]["parameters"]["work_mem"] = "1GB"
     one_late = {**everywhere("12:01"), "db-3": (("12:00", False),)}
@@ -627,12 +622,8 @@ def test_a_parameter_is_waited_for_until_every_node_has_read_it(
     ]
 
 
-def test_reload_timeout_is_not_an_error(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reload_timeout_is_not_an_error(patroni: Patroni, clock: Clock) -> None:
     """A value that is only written differently causes no reload. The comparison afterwards decides."""
-    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
-    monkeypatch.setattr(
-        "kbpg.steps.resources.patroni.RELOAD_MARGIN", -2.0 * CONTEXT.inventory.timers.loop_wait + 0.05
-    )
     config = right()
     config["postgresql"]["parameters"]["work_mem"] = "1GB"
     looking = fixed(patroni, config, itertools.repeat(everywhere("12:00")))  # type: ignore[arg-type]
@@ -708,8 +699,7 @@ def test_a_node_that_a_switchover_has_restarted_is_left_alone(patroni: Patroni) 
     assert patroni.asked == []
 
 
-def test_restart_is_retried_while_patroni_is_busy(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
+def test_restart_is_retried_while_patroni_is_busy(patroni: Patroni, clock: Clock) -> None:
     patroni.answers = iter(
         [(503, "demote already in progress"), (503, "follow already in progress"), (200, "")]
     )
@@ -719,8 +709,7 @@ def test_restart_is_retried_while_patroni_is_busy(patroni: Patroni, monkeypatch:
 
 @pytest.mark.usefixtures("clock")
 def test_rejected_restart_is_reported(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.1)
-    monkeypatch.setattr("kbpg.cluster.restart.REJOIN_TIMEOUT", 0.5)
+    monkeypatch.setattr("kbpg.cluster.restart.REJOIN_TIMEOUT", 0.5)  # each attempt is a real request
     patroni.answers = itertools.repeat((503, "demote already in progress"))
     with pytest.raises(
         HostError, match="Patroni rejected POST /restart with HTTP 503: demote already in progress"
@@ -745,20 +734,14 @@ def restarting(patroni: Patroni, *states: str) -> Runtime:
     return replace(there, refresh=look)
 
 
-def test_a_replica_that_still_replays_is_waited_for(
-    patroni: Patroni, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
+def test_a_replica_that_still_replays_is_waited_for(patroni: Patroni, clock: Clock) -> None:
     there = restarting(patroni, "starting", "starting", "running")
     restart.restart_postgresql(there)
     assert there.facts.get(NODE).state == "running"
     assert len(patroni.asked) == 1
 
 
-def test_replica_that_fails_to_start_raises_host_error(
-    patroni: Patroni, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
+def test_replica_that_fails_to_start_raises_host_error(patroni: Patroni, clock: Clock) -> None:
     with pytest.raises(HostError, match="restart failed") as caught:
         restart.restart_postgresql(restarting(patroni, "starting", "start failed"))
     assert caught.value.hint == "kbpg logs --host db-3 patroni"

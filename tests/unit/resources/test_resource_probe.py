@@ -14,6 +14,8 @@ from kbpg.engine.model import Status
 from kbpg.engine.run import Run
 from kbpg.steps.resources.probe import Probe
 
+pytestmark = pytest.mark.usefixtures("clock")
+
 A, B = ValueFact("a"), ValueFact("b")
 
 
@@ -33,11 +35,6 @@ def run(scenario: dict[str, CountingHost], resource: Probe) -> Run:
     run = Run(context(), scenario, FakeHost("controller"))
     run.apply([step(stage(("db-1", resource)))])
     return run
-
-
-@pytest.fixture(autouse=True)
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.001)
 
 
 def test_satisfied_condition_is_not_polled() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import socket
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
@@ -182,7 +183,7 @@ def _answer(found: FactStore, host: str, fact: Fact[object]) -> object:
 
 
 @pytest.fixture
-def switched(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+def switched(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> list[str]:
     """The hosts from which a switchover was requested."""
     left: list[str] = []
 
@@ -192,7 +193,6 @@ def switched(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         return SwitchoverResult(leaving, "db-2")
 
     monkeypatch.setattr(rolling, "switchover", leave)
-    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
     return left
 
 
@@ -264,8 +264,7 @@ def test_new_nodes_must_stream_before_a_running_node_restarts(switched: list[str
         rollout.before_change(Watched(iter([new])).runtime("db-1"), Impact.RESTART)
 
 
-def test_wait_for_new_nodes_times_out(switched: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rolling, "JOIN_DEADLINE", 0.05)
+def test_wait_for_new_nodes_times_out(switched: list[str], clock: Clock) -> None:
     new = Cluster(lagging={"db-3"})
     rollout = OneNodeAtATime(CONTEXT)
     silent = Cluster(silent={"db-3"}).knowledge()
@@ -303,14 +302,15 @@ def test_unhealthy_node_itself_may_restart(switched: list[str], monkeypatch: pyt
     assert before(SICK, "db-2").looked == 2
 
 
-def test_restart_waits_for_pg_rewind(switched: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restart_waits_for_pg_rewind(
+    switched: list[str], monkeypatch: pytest.MonkeyPatch, clock: Clock
+) -> None:
     """An interrupted pg_rewind leaves a data directory from which PostgreSQL cannot start."""
     monkeypatch.setattr("kbpg.cluster.restart.REWIND_IDLE_SECONDS", 0.0)
     watched = Watched(iter([SICK]), mending=iter([True, True, False]))
     OneNodeAtATime(CONTEXT).before_change(watched.runtime("db-2"), Impact.RESTART)
     assert watched.looked == 4
-    monkeypatch.setattr("kbpg.cluster.restart.REWIND_TIMEOUT", 0.0)
-    watched = Watched(iter([SICK]), mending=iter([True] * 2))
+    watched = Watched(iter([SICK]), mending=itertools.repeat(True))
     with pytest.raises(NotConverged, match="cannot restart db-2: Patroni is still running pg_rewind"):
         OneNodeAtATime(CONTEXT).before_change(watched.runtime("db-2"), Impact.RESTART)
 
@@ -386,11 +386,11 @@ def test_after_a_restart_the_cluster_is_waited_for(switched: list[str]) -> None:
     assert watched.looked == 4
 
 
-def test_cluster_that_stays_unhealthy_times_out(switched: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rolling, "REJOIN_TIMEOUT", 0.0)
+def test_cluster_that_stays_unhealthy_times_out(switched: list[str], clock: Clock) -> None:
     watched = Watched(iter([Cluster(lagging={"db-2"})] * 1000))
     with pytest.raises(
-        NotConverged, match="timed out after 0 s waiting for the cluster to be healthy: db-2 is not streaming"
+        NotConverged,
+        match=r"timed out after \d+ s waiting for the cluster to be healthy: db-2 is not streaming",
     ):
         OneNodeAtATime(CONTEXT).after_change(watched.runtime("db-2"), Impact.RESTART)
 
@@ -415,9 +415,8 @@ def test_after_a_start_the_raft_port_is_waited_for(monkeypatch: pytest.MonkeyPat
 
 
 def test_a_node_that_does_not_listen_is_left_to_the_probe_that_follows(
-    monkeypatch: pytest.MonkeyPatch,
+    clock: Clock,
 ) -> None:
-    monkeypatch.setattr(rolling, "LISTEN_DEADLINE", 0.1)
     watched = Watched(iter([]))
     OneNodeAtATime(CONTEXT).after_change(watched.runtime("db-2"), Impact.NONE)
     assert watched.looked == 0
@@ -489,14 +488,12 @@ def test_old_primary_must_stream_before_it_is_restarted(switched: list[str]) -> 
     assert (switched, watched.looked) == (["db-1"], 4)
 
 
-def test_old_primary_that_does_not_rejoin_is_not_restarted(
-    switched: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(rolling, "REJOIN_TIMEOUT", 0.0)
+def test_old_primary_that_does_not_rejoin_is_not_restarted(switched: list[str], clock: Clock) -> None:
     away = [Cluster(leader="db-2", silent={"db-1"})] * 1000
     watched = Restarting(iter([Cluster(), *away]), settings=(GROWS,))
     with pytest.raises(
-        NotConverged, match="timed out after 0 s waiting for the cluster to be healthy: db-1 is not streaming"
+        NotConverged,
+        match=r"timed out after \d+ s waiting for the cluster to be healthy: db-1 is not streaming",
     ):
         RestartOrder(CONTEXT).before_change(watched.runtime("db-1"), Impact.SWITCHOVER)
 

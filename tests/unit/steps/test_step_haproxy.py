@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.fakes.clock import Clock
 from tests.fakes.fake_docker import docker, image, with_docker
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context, runtime
@@ -257,8 +258,7 @@ def test_failed_local_reconnect_or_lost_lock_is_an_error(
         reload(scenario, there(scenario, px_2={"pgbouncer": PGBOUNCER}))
 
 
-def test_failed_reload_reports_haproxys_output(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(s03_haproxy, "RELOAD_DEADLINE", 0.0)
+def test_failed_reload_reports_haproxys_output(scenario: Scenario, clock: Clock) -> None:
     scenario.answers = ["Success=0\n--\n[ALERT] cannot bind socket\n"]
     scenario.host.containers["pgbouncer"] = PGBOUNCER
     with pytest.raises(StartFailed, match="could not reload HAProxy") as caught:
