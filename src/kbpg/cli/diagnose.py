@@ -6,6 +6,7 @@ import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import typer
@@ -25,7 +26,9 @@ from kbpg.engine.model import CLUSTER, CONTROLLER, Runtime
 from kbpg.engine.needs import ANY_OUTAGE, READ_FOR_DIAGNOSIS, Access, Needs, Situation
 from kbpg.engine.options import Options
 from kbpg.health.batch import LOG_READ_TIMEOUT
+from kbpg.health.collect import SnapshotObserver
 from kbpg.health.diagnose import Diagnosis, diagnose_cluster
+from kbpg.health.early_findings import EarlyFindings
 from kbpg.health.finding import Action, Finding, Repair, Severity
 from kbpg.health.repair import RepairAttempt, RepairContext, RepairLoop, RepairVerdict, perform_repair
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE
@@ -89,7 +92,7 @@ _SEVERITY_STYLES = {
 
 @contextmanager
 def open_session_and_diagnose(
-    options: Options, console: Console, doing: str
+    options: Options, console: Console, doing: str, observer: SnapshotObserver | None = None
 ) -> Iterator[tuple[Session, Diagnosis]]:
     """Check every host once, and yield the open session and the diagnosis. Raises `KbpgError`."""
     options.patience = CONNECT_DEADLINE
@@ -105,14 +108,16 @@ def open_session_and_diagnose(
         console.show_spinner("reading the hosts")
         yield (
             session,
-            diagnose_cluster(session.context, session.hosts, session.unreachable, LOG_READ_TIMEOUT),
+            diagnose_cluster(session.context, session.hosts, session.unreachable, LOG_READ_TIMEOUT, observer),
         )
 
 
 def show_diagnosis(options: Options) -> int:
     """Print the findings and return the exit code: 0 healthy, 1 critical, 3 warnings only."""
     with Console.from_options(options) as console:
-        with open_session_and_diagnose(options, console, "diagnose") as (session, found):
+        early = EarlyFindings(partial(_log_early_finding, options, console))
+        observer = None if options.json else early.examine
+        with open_session_and_diagnose(options, console, "diagnose", observer) as (session, found):
             diagnosis = found.filter_by_hosts(options.limit) if options.limit else found
         kbpg = found.snapshot.kbpg_command if found.snapshot else "kbpg"
         if options.json:
@@ -120,6 +125,12 @@ def show_diagnosis(options: Options) -> int:
         else:
             console.print_result(format_diagnosis(diagnosis, kbpg))
     return int(diagnosis.exit_code)
+
+
+def _log_early_finding(options: Options, console: Console, finding: Finding) -> None:
+    """The fix is left to the report, because it depends on the cause."""
+    if not options.limit or finding.host in options.limit:
+        console.log_line(f"{finding.severity}: {finding.host}: {finding.title}: {finding.seen}", Style.BAD)
 
 
 def diagnosis_to_json(diagnosis: Diagnosis, unreachable: Mapping[str, HostError]) -> dict[str, Any]:

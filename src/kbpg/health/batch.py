@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from kbpg.common.wait import Poll
 from kbpg.engine.facts import Fact, Facts, FactsByHost, SqlFact
@@ -49,6 +49,7 @@ def query_hosts(
     deadline: float = QUERY_TIMEOUT,
     patient: bool = True,
     late: Patience | None = None,
+    before_waiting: Callable[[Facts], None] = lambda facts: None,
 ) -> Facts:
     """Run the queries in parallel, and wait up to `deadline` seconds for results.
 
@@ -56,6 +57,7 @@ def query_hosts(
     responded, PostgreSQL and the member are retried, as is a member that is disconnected from a live one. That adds
     up to `RETRY_DELAY` + `RETRY_TIMEOUT` seconds. Only if `patient` is PostgreSQL retried, and an HAProxy that is
     about to route to a new primary. With `late`, queries that time out are waited for that long instead.
+    `before_waiting` gets the results so far, ahead of any such wait or retry.
     Nothing is awaited or retried on a network that is known to drop full-size packets.
     Hung queries stay in threads that exit when the connections close; their late results are ignored. Errors that do
     not come from a host, such as the `KbpgError` for an unwritable journal, are raised.
@@ -70,6 +72,7 @@ def query_hosts(
     for name, status in elected.items():
         knowledge.put(name, {members[name].key: status})
     seen = Facts(knowledge, CLUSTER)
+    before_waiting(seen)
     overdue = _overdue_queries(seen, wanted) if late else {}
     if late:
         LateAnswers(readers, going, started, knowledge, late).wait_for(overdue)

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import assess
 from kbpg.cluster.records.applied import APPLIED_STATE, with_recorded_images
-from kbpg.common.errors import HostError
+from kbpg.common.errors import HostError, KbpgError
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, FactsByHost, merge_facts
+from kbpg.engine.facts import Facts, FactsByHost, FactStore, ShellFact, merge_facts
+from kbpg.engine.model import CLUSTER
 from kbpg.engine.transport.host import Reader
 from kbpg.health.batch import QUERY_TIMEOUT, query_hosts
 from kbpg.health.diagnosis_hooks import DiagnosisHooks
 from kbpg.health.follow_up import follow_up_queries
+from kbpg.health.late_answers import timed_out_queries
 from kbpg.health.port_timeouts import confirm_connect_timeouts
 from kbpg.health.promise_queries import catalog_queries, diagnosis_probes, run_probes
 from kbpg.health.queries import (
@@ -33,11 +35,16 @@ SECONDS_PER_DATABASE = 0.1
 LATE_SECONDS_PER_DATABASE = 1.0
 """Added to the limit for late answers, which applies only while the host keeps answering."""
 
+SnapshotObserver = Callable[[Snapshot, Collection[str]], None]
+"""Gets an incomplete snapshot, and the hosts whose login and shell queries have their final results."""
+
 
 def take_snapshot(
     context: Context,
     hosts: Mapping[str, Reader],
     unreachable: Mapping[str, HostError] | None = None,
+    observer: SnapshotObserver | None = None,
+    *,
     more: FactsByHost | None = None,
 ) -> Snapshot:
     """Query all hosts within `batch.QUERY_TIMEOUT` seconds plus `SECONDS_PER_DATABASE`, unless one is late.
@@ -50,9 +57,19 @@ def take_snapshot(
     databases = len(context.inventory.other_databases)
     deadline = QUERY_TIMEOUT + SECONDS_PER_DATABASE * databases
     late = replace(DIAGNOSIS_PATIENCE, limit=DIAGNOSIS_PATIENCE.limit + LATE_SECONDS_PER_DATABASE * databases)
-    facts = query_hosts(hosts, wanted, deadline=deadline, late=late)
+
+    def observe(facts: Facts, settled_hosts: Collection[str]) -> None:
+        if observer and settled_hosts and _is_in_effect(context, facts):
+            observer(Snapshot(context, facts, items, unreachable, time.time()), settled_hosts)
+
+    def observe_punctual_hosts(facts: Facts) -> None:
+        observe(facts, _hosts_without_late_scripts(facts, wanted))
+
+    observe(Facts(FactStore(), CLUSTER), unreachable or ())
+    facts = query_hosts(hosts, wanted, deadline=deadline, late=late, before_waiting=observe_punctual_hosts)
+    observe(facts, context.host_names)
     if (in_use := effective_context(context, facts)) is not context:
-        return take_snapshot(in_use, hosts, unreachable, more=more)
+        return take_snapshot(in_use, hosts, unreachable, observer, more=more)
     if (updated := with_recorded_images(context, facts)) is not context:  # it needs the same facts
         context = updated
         items = list_step_resources(context)
@@ -62,6 +79,18 @@ def take_snapshot(
     facts = confirm_connect_timeouts(context, hosts, facts)
     facts = run_probes(hosts, facts, _probes(context, facts, unreachable))
     return Snapshot(context, facts, items, unreachable, time.time())
+
+
+def _is_in_effect(context: Context, partial_facts: Facts) -> bool:
+    try:
+        return effective_context(context, partial_facts) is context
+    except KbpgError:  # a late host may have a newer state file
+        return False
+
+
+def _hosts_without_late_scripts(facts: Facts, queries: FactsByHost) -> list[str]:
+    scripts = {name: [fact for fact in queries[name] if isinstance(fact, ShellFact)] for name in queries}
+    return [name for name in scripts if not timed_out_queries(facts, name, scripts[name])]
 
 
 def _probes(context: Context, facts: Facts, unreachable: Mapping[str, HostError] | None) -> FactsByHost:

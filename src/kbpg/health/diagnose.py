@@ -47,7 +47,7 @@ from kbpg.health.checks import (
     temp_files,
     wraparound,
 )
-from kbpg.health.collect import take_snapshot
+from kbpg.health.collect import SnapshotObserver, take_snapshot
 from kbpg.health.diagnosis_hooks import DiagnosisHooks
 from kbpg.health.finding import Action, Finding, Severity
 from kbpg.health.snapshot import UNEXPECTED_RESPONSE, Snapshot
@@ -181,6 +181,7 @@ def diagnose_cluster(
     hosts: Mapping[str, Reader],
     unreachable: Mapping[str, HostError] | None = None,
     logs: float = QUERY_TIMEOUT,
+    observer: SnapshotObserver | None = None,
 ) -> Diagnosis:
     """Query all hosts and run the checks. Changes nothing; problems become findings, not exceptions.
 
@@ -189,7 +190,7 @@ def diagnose_cluster(
     up to `QUERY_TIMEOUT`.
     """
     started = time.monotonic()
-    snapshot = take_snapshot(context, hosts, unreachable)
+    snapshot = take_snapshot(context, hosts, unreachable, observer)
     left = max(0.0, started + QUERY_TIMEOUT - time.monotonic())
     log_timeout = QUERY_TIMEOUT if snapshot.slow_hosts else min(QUERY_TIMEOUT, logs + left)
     found = run_checks_with_logs(snapshot, hosts, log_timeout)

@@ -95,13 +95,31 @@ def test_diagnose_uses_the_shorter_log_timeout(
     given: list[float] = []
 
     def examined(*args: Any) -> Diagnosis:
-        given.append(args[-1])
+        given.append(args[3])
         return diagnose_cluster(*args)
 
     monkeypatch.setattr("kbpg.cli.diagnose.diagnose_cluster", examined)
     cluster(Scenario())
     assert run_command_line(["diagnose"]) == Exit.OK
     assert given == [LOG_READ_TIMEOUT]
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_logged"), [([], True), (["--json"], False), (["--host", "db-1"], False)]
+)
+def test_an_early_finding_goes_to_standard_error(cluster, capsys, monkeypatch, flags, is_logged):
+    scenario = Scenario()
+    scenario.off("proxy-2")
+    cluster(scenario)
+
+    def take_snapshot(context, hosts, unreachable, observer):
+        if observer:
+            observer(scenario.snapshot(), unreachable)
+        return scenario.snapshot()
+
+    monkeypatch.setattr("kbpg.health.diagnose.take_snapshot", take_snapshot)
+    run_command_line(["diagnose", *flags])
+    assert ("critical: proxy-2: host unreachable" in capsys.readouterr().err) is is_logged
 
 
 def test_warnings_alone_exit_with_differs(cluster: Show, capsys: Capture) -> None:

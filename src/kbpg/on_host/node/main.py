@@ -11,6 +11,7 @@ Imports are deferred, because the watchdog must not load Patroni.
 
 from __future__ import annotations
 
+import gc
 import signal
 import sys
 import threading
@@ -38,6 +39,15 @@ def run_patroni(command: list[str], *, started_as_replica: bool) -> None:
     launch.run(command, replica_only=replica_only)
 
 
+def run_probes(directory: str, peers: list[str]) -> None:
+    gc.disable()  # collections take a tenth of this short process's time
+
+    from kbpg.on_host.node import verify
+
+    verify.print_results(directory, peers)
+    gc.freeze()  # skips the collection at exit
+
+
 def check_hooks() -> None:
     try:
         from kbpg.on_host.node.adapter import launch
@@ -58,9 +68,7 @@ def main() -> None:
         case ["replica_guard", *command]:
             run_patroni(command, started_as_replica=True)
         case ["verify", directory, *peers]:
-            from kbpg.on_host.node import verify
-
-            verify.print_results(directory, peers)
+            run_probes(directory, peers)
         case ["check"]:
             check_hooks()
         case _:
