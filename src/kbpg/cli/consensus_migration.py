@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -93,7 +92,6 @@ class _StoreChange:
     def migrate(self, run: ApplyRun) -> None:
         """Afterwards, the run's session shows the new store."""
         _start_new_report(run)
-        started = time.monotonic()
         outcome = migration_outcome(run.session, self._record, Status.CHANGED)
         runtime = runtime_for_session(run.session, run.console)
         try:
@@ -101,7 +99,7 @@ class _StoreChange:
         except KbpgError as error:
             error.hint = error.hint or "kbpg diagnose"
             raise
-        run.earlier_changes.append(replace(outcome, seconds=time.monotonic() - started))
+        run.earlier_changes.append(outcome)
         context = with_store(self._context, self._record.store)
         run.session = replace(run.session, context=context, known=FactStore())
 
