@@ -227,6 +227,10 @@ class PgBouncerStatus:
     state: Mapping[str, str] = field(default_factory=dict)
     version: str = ""
 
+    @property
+    def is_paused(self) -> bool:
+        return self.state.get("paused") == "yes"
+
 
 class PoolerFact(ConsoleFact[PgBouncerStatus]):
     """PgBouncer's status."""

@@ -247,7 +247,7 @@ class StateReader:
             self._is_open(ask.pgbouncer_port, name, responds=console is not None),
             _servers_up(servers, "primary"),
             _servers_up(servers, "replicas"),
-            console.state.get("paused") == "yes" or bool(held_databases(console)) if console else None,
+            console.is_paused or bool(held_databases(console)) if console else None,
             _parse_pools(console) if console else None,
             console.version if console else None,
             self._reason(ask.haproxy, name),

@@ -101,7 +101,9 @@ def run_jobs(ground: DrillCluster, jobs: Sequence[Job], routes: Routes, seconds:
     clock = monotonic_since(time.monotonic())
     repeaters = [Repeater(job, routes[job.kind], clock, ground.say) for job in jobs]
     try:
-        running = {run_in_background(each.repeat, seconds): each for each in repeaters}
+        running: dict[futures.Future[None], Repeater] = {
+            run_in_background(each.repeat, seconds): each for each in repeaters
+        }
         while unfinished := futures.wait(running, ROLE_POLL_INTERVAL).not_done:
             if clock() > seconds + FINISH_TIMEOUT:
                 for future in unfinished:

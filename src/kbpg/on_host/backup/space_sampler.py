@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 import time
 from contextlib import suppress
@@ -81,6 +80,5 @@ class SpaceSampler:
 
 
 def _free_bytes(repo: Repo) -> int | None:
-    config = (host.CONFIG / f"repo{repo.number}.conf").read_text(encoding="utf-8")
-    path = re.search(r"^repo\d+-path=(.+)$", config, re.MULTILINE)
-    return shutil.disk_usage(path[1]).free if path and repo.type == "directory" else None
+    path = repo.options().get("path")
+    return shutil.disk_usage(path).free if path and repo.type == "directory" else None
