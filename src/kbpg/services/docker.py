@@ -131,11 +131,15 @@ class ContainerProbe(ShellFact[T]):
         """
 
 
+class DockerUnresponsive(NotKnown):
+    """Docker is installed, but its daemon does not respond."""
+
+
 def _parse_inspect_output(output: Output) -> list[dict[str, Any]]:
     if output.status == 45:
         return []  # Docker is not installed
     if output.status == 46:
-        raise NotKnown("Docker is not responding")
+        raise DockerUnresponsive("Docker is not responding")
     found: list[dict[str, Any]] = json.loads(output.stdout or "[]")
     return found
 

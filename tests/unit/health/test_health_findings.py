@@ -34,7 +34,7 @@ from kbpg.credentials.certificates.issuing import (
 )
 from kbpg.credentials.certificates.parsing import CLIENT_USAGE, HOST_USAGES, CertificateRequirements
 from kbpg.credentials.model import generate
-from kbpg.engine.facts import NotKnown
+from kbpg.engine.facts import FactTimeout, NotKnown
 from kbpg.health import diagnose
 from kbpg.health.check import Check, Observation
 from kbpg.health.checks import etcd
@@ -50,7 +50,14 @@ from kbpg.health.queries import (
     UnknownStatementsFact,
 )
 from kbpg.services.data_directory import DataFact
-from kbpg.services.docker import BACKUP_CONTAINER, DB_EXPORTERS, LABEL_SPEC, STREAM_CONTAINER, ImagesFact
+from kbpg.services.docker import (
+    BACKUP_CONTAINER,
+    DB_EXPORTERS,
+    LABEL_SPEC,
+    STREAM_CONTAINER,
+    DockerUnresponsive,
+    ImagesFact,
+)
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.layout import REPLICATION_USER
 from kbpg.services.machine import ClockFact, ClockOffset, DockerDaemon, Hardware, HardwareFact, SystemFact
@@ -128,7 +135,7 @@ def test_docker_down() -> None:
     scenario = Scenario()
     scenario.deaf("db-2", "patroni")
     for fact in (scenario.containers("db-2"), LogsFact(("patroni",)), NeighboursFact(("patroni",))):
-        scenario.silence("db-2", fact, "Docker is not responding")
+        scenario.say("db-2", fact, DockerUnresponsive("Docker is not responding"))
     scenario.change("db-2", SystemFact(), docker="silent", docker_error="Cannot connect to the Docker daemon")
     finding = only(scenario)
     assert (finding.host, finding.id, finding.evidence) == (
@@ -144,7 +151,7 @@ def test_docker_down() -> None:
 def test_host_that_stops_responding_is_unreachable() -> None:
     scenario = Scenario()
     for key in scenario.answers["proxy-2"]:
-        scenario.silence("proxy-2", scenario.named["proxy-2"][key], "no response within 5 s")
+        scenario.say("proxy-2", scenario.named["proxy-2"][key], FactTimeout("no response within 5 s"))
     assert only(scenario).id == "host-unreachable"
 
 
@@ -939,7 +946,7 @@ def forgotten_pause(scenario: Scenario) -> None:
     pools = tuple({**row, "cl_waiting": 7, "maxwait": 30} for row in pooler.pools)
     scenario.change("proxy-1", scenario.ask.pooler, databases=databases, pools=pools)
     for each in (scenario.ask.views.pooled, scenario.ask.views.vector):
-        scenario.silence("proxy-1", each, "no response within 5 s")
+        scenario.say("proxy-1", each, FactTimeout("no response within 5 s"))
 
 
 def unfinished_pause(scenario: Scenario) -> None:

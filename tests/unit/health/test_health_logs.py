@@ -11,7 +11,7 @@ import pytest
 from tests.fakes.clock import Clock
 from tests.fakes.health_scenario import Scenario
 
-from kbpg.engine.facts import NotKnown
+from kbpg.engine.facts import FactTimeout, NotKnown
 from kbpg.engine.transport.host import Output, Reader, ShellQuery
 from kbpg.health.batch import LOG_READ_TIMEOUT, QUERY_TIMEOUT
 from kbpg.health.diagnose import Diagnosis, diagnose_cluster, run_checks, run_checks_with_logs
@@ -75,7 +75,7 @@ def test_logs_are_not_requested_from_an_unresponsive_docker() -> None:
     """That would cost another timeout."""
     scenario = Scenario()
     scenario.lost("db-2")
-    scenario.silence("db-2", scenario.containers("db-2"), "no response within 5 s")
+    scenario.say("db-2", scenario.containers("db-2"), FactTimeout("no response within 5 s"))
     snapshot = without_logs(scenario)
     run_checks(snapshot)
     assert "db-2" in snapshot.unread

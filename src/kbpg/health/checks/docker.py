@@ -4,26 +4,30 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from kbpg.engine.facts import FactTimeout, NotChecked
 from kbpg.health.check import Check, Observation
 from kbpg.health.finding import Action, Repair, Severity, step_repair
 from kbpg.health.snapshot import Snapshot
+from kbpg.services.docker import DockerUnresponsive
 from kbpg.services.machine import SystemFact
 from kbpg.steps.resources.live_restore import LiveRestore, describe_daemon_json_problem
 
 
 def check_docker_daemon(snapshot: Snapshot) -> Iterable[Observation]:
     for host in snapshot.connected_hosts:
-        why = snapshot.query_error(snapshot.containers_fact(host.name), host.name)
+        error = snapshot.facts.get_error(snapshot.containers_fact(host.name), host.name)
         system = snapshot.facts.get_or_none(SystemFact(), host.name)
         if system and system.docker == "missing":
             yield _report_missing_docker(snapshot, host.name)
             continue
-        if not why.startswith(("Docker", "no response within")) or snapshot.unresponsive_reason(host.name):
+        if not isinstance(error, DockerUnresponsive | FactTimeout):
+            continue
+        if isinstance(error, NotChecked) or snapshot.unresponsive_reason(host.name):
             continue
         said = (system.docker_error,) if system and system.docker_error else ()
         yield Observation(
             host.name,
-            why,
+            error.reason,
             said,
             snapshot.format_ssh_command(host.name, "systemctl restart docker"),
             repair=Repair(
