@@ -128,7 +128,7 @@ def _may_be_held(fact: Fact[object], host: str, paused_proxies: Sequence[str]) -
 
 def _is_pooler_paused(seen: Facts, host: str, facts: Sequence[Fact[object]]) -> bool:
     consoles = (seen.get_or_none(fact, host) for fact in facts if isinstance(fact, PoolerFact))
-    return any(console and console.state.get("paused") == "yes" for console in consoles)
+    return any(console and console.is_paused for console in consoles)
 
 
 def _wait_for_election(
