@@ -69,7 +69,8 @@ def explain(
     inventory = load(options.inventory_path)
     database = database or default_database(inventory, role)
     found = access.explain(inventory, role, database, address)
-    allowed, cluster = any(each.decision.method for each in found), inventory.cluster
+    allowed = any(each.decision.method for each in found)
+    cluster = inventory.cluster
     verdict = f"{role} {'may' if allowed else 'may not'} connect to {database} from {address}"
     lines = [Line(verdict, Style.GOOD if allowed else Style.WARNING)]
     for each in found:
@@ -138,7 +139,8 @@ def list_certificates(ctx: typer.Context) -> None:
     """List the client certificates that were issued, here or from another checkout."""
     options: Options = ctx.obj
     with open_all_sites(options) as sites, ExitStack() as stack:
-        console, known = sites.console, ClientCertificates()
+        console = sites.console
+        known = ClientCertificates()
         for target in sites.targets:
             runtime = target.connection
             if not sites.is_pair:

@@ -126,7 +126,8 @@ class _Result:
 
 
 def _create_and_report(sites: AllSites, target: Target, edit: Edit, name: str, context: Context) -> _Result:
-    console, is_source = sites.console, target is sites.source
+    console = sites.console
+    is_source = target is sites.source
     state = _format_state_after_failure(edit, name, context) if is_source else []
     try:
         result = _create_database_and_role(target.options, console, name)

@@ -190,7 +190,8 @@ def _apply_updates(
             return code
         if update is not updates[-1]:
             sites.record(change)
-    documents, lines = {}, []
+    documents = {}
+    lines = []
     for update in updates:
         documents[update.target.name], text = update.verify(edit)
         lines += (
@@ -228,7 +229,10 @@ class _SettingsUpdate:
         wanted: Sequence[SettingChange],
         limits: Mapping[str, int],
     ) -> None:
-        self.target, self._session, self._console, self._wanted = target, session, console, wanted
+        self.target = target
+        self._session = session
+        self._console = console
+        self._wanted = wanted
         self._progress = StepPrinter(console)
         self._old = session.context
         self._new = replace(session.context, inventory=inventory)

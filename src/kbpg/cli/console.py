@@ -181,7 +181,8 @@ class Console:
         err: TextIO | None = None,
         terminal: bool | None = None,
     ) -> None:
-        self._mask, self._as_json = mask, as_json
+        self._mask = mask
+        self._as_json = as_json
         self._out, self._err = out or sys.stdout, err or sys.stderr
         dumb = os.environ.get("TERM") == "dumb"
         self._color = color and not dumb and not os.environ.get("NO_COLOR")
@@ -275,7 +276,8 @@ class Console:
 
     def stop_spinner(self) -> None:
         with self._lock:
-            live, self._live = self._live, None
+            live = self._live
+            self._live = None
             running_spinners.discard(self.stop_spinner)
         if live:
             live.stop()

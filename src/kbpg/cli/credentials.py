@@ -423,7 +423,9 @@ class _RotationRunner:
     def __init__(self, sites: AllSites, sessions: Sequence[Session]) -> None:
         found = sessions[0].found
         assert found is not None  # noqa: S101 (the session was opened with `credentials_exist`)
-        self._sites, self._sessions, self._console = sites, sessions, sites.console
+        self._sites = sites
+        self._sessions = sessions
+        self._console = sites.console
         self._old = found
         self._progress = StepPrinter(sites.console)
         self._credentials = sessions[0].context.credentials
@@ -497,7 +499,8 @@ class _RotationRunner:
     def _reload_interrupted_rotation(self) -> ParsedCredentialsFile | None:
         """Reread the files and return the new one of an interrupted rotation. Raises `CredentialsError`."""
         path, wanted = self._old.path, self._old.wanted
-        new, old = rotation.load_unfinished_rotation(path, wanted), file.load(path, wanted)
+        new = rotation.load_unfinished_rotation(path, wanted)
+        old = file.load(path, wanted)
         as_read = self._credentials.previous is not None
         if old is None or old.text != self._old.text or (new is not None) != as_read:
             raise CredentialsError(

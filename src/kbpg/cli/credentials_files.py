@@ -122,7 +122,8 @@ def _read_value(options: Options, name: str) -> Secret:
 
 def _change_variable(options: Options, path: Path, name: str, value: Secret | None) -> None:
     changed = edit.set_variable(path, name, value)
-    console, stored = Console.from_options(options), storage.locate(path)
+    console = Console.from_options(options)
+    stored = storage.locate(path)
     if options.json:
         console.print_json({"path": str(stored), "name": name, "changed": changed})
     elif changed:
@@ -239,7 +240,8 @@ def _report(
     warnings: Sequence[str] = (),
     todo: Sequence[str] = (),
 ) -> None:
-    console, team = Console.from_options(options), directory.members()
+    console = Console.from_options(options)
+    team = directory.members()
     warnings = [*warnings, *(directory.warnings() if team else ())]
     if options.json:
         console.print_json(

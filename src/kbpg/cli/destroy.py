@@ -128,7 +128,8 @@ def _confirm_and_destroy(
 ) -> tuple[Target, RemovedItems]:
     runtime = runtime_for_session(session, console)
     console.show_spinner("reading the hosts")
-    before, target = uninstall.read_state_before_removal(runtime), _read_target(runtime)
+    before = uninstall.read_state_before_removal(runtime)
+    target = _read_target(runtime)
     console.stop_spinner()
     console.log(format_removal_plan(session, before, wanted))
     console.log([Line(text, Style.WARNING) for text in target.describe_site()])
@@ -140,7 +141,8 @@ def _confirm_and_destroy(
         require_confirmation(options, console, "remove all of this? the data is kept", "nothing was removed")
     console.show_spinner("destroy")
     # Inspect again: the prompt has no time limit, so the roles may have changed or clients reconnected
-    before, target = uninstall.read_state_before_removal(runtime), _read_target(runtime)
+    before = uninstall.read_state_before_removal(runtime)
+    target = _read_target(runtime)
     if wanted.with_data and confirm not in target.confirmations:
         raise _unconfirmed(target)
     return target, uninstall.destroy(runtime, before, wanted)
@@ -167,7 +169,8 @@ def _unconfirmed(target: Target) -> Refused:
 
 
 def format_removal_plan(session: Session, before: BeforeRemoval, wanted: RemovalOptions) -> list[Line]:
-    name, paths = session.context.inventory.cluster.name, host_paths(session.context)
+    name = session.context.inventory.cluster.name
+    paths = host_paths(session.context)
     lines = [Line(f"cluster {name}", Style.TITLE)]
     for host, has in before.stock.items():
         parts = [f"container {each}" for each in has.containers]
@@ -192,7 +195,8 @@ def _format_removal_result(session: Session, wanted: RemovalOptions, removed: Re
 
 def _describe_kept_items(session: Session, wanted: RemovalOptions) -> list[str]:
     context = session.context
-    credentials, paths = context.inventory.credentials_path, host_paths(context)
+    credentials = context.inventory.credentials_path
+    paths = host_paths(context)
     if wanted.with_data and context.inventory.site:
         left = [f"kept: {credentials}, which the other site uses too"]
     elif wanted.with_data:

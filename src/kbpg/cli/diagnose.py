@@ -199,7 +199,9 @@ class ConsoleRepairPrompter:
     """Shows each repair on the console and asks for confirmation, unless --yes was given."""
 
     def __init__(self, console: Console, options: Options, *, terminal: bool) -> None:
-        self._console, self._options, self._terminal = console, options, terminal
+        self._console = console
+        self._options = options
+        self._terminal = terminal
 
     def confirm_repair(self, finding: Finding, repair: Repair) -> bool:
         """Show the finding and its repair and ask. Without a terminal or --yes the answer is no."""

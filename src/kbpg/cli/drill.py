@@ -190,7 +190,10 @@ def run_drill_series(
     options: Options, console: Console, order: DrillRequest, drills: Sequence[Drill], crowd: ClientMix
 ) -> DrillSeries:
     """Run the drills in sequence, stopping if one leaves the cluster unhealthy."""
-    started, began, done, problem = datetime.now(UTC), time.monotonic(), list[running.DrillResult](), ""
+    started = datetime.now(UTC)
+    began = time.monotonic()
+    done = list[running.DrillResult]()
+    problem = ""
     with (
         open_session_with_spinner(options, console, "drill", DRILL_NEEDS) as session,
         undo.hold_drill_lock(options.state_directory),
@@ -243,10 +246,8 @@ def _save_measurements(
 
 
 def _format_drill_result(found: running.DrillResult) -> list[Line]:
-    pooled, direct = (
-        client_downtime(found, AccessPath.POOLED).seconds,
-        client_downtime(found, AccessPath.DIRECT).seconds,
-    )
+    pooled = client_downtime(found, AccessPath.POOLED).seconds
+    direct = client_downtime(found, AccessPath.DIRECT).seconds
     text = f"  longest wait {pooled:.2f} s pooled, {direct:.2f} s direct"
     if found.tally:
         text += f"; {found.tally.acknowledged} rows acknowledged, {found.tally.lost} lost"

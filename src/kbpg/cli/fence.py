@@ -27,7 +27,8 @@ FENCE_AND_SWITCH_NEEDS = replace(FENCE_NEEDS, secrets=SERVICE_SECRETS)
 
 
 def fence_primary(options: Options, to: str, *, accept_loss: bool) -> None:
-    inventory, options.patience = load(options.inventory_path), CONNECT_DEADLINE
+    inventory = load(options.inventory_path)
+    options.patience = CONNECT_DEADLINE
     if to:
         inventory.require_db_host(to)
     needs = FENCE_AND_SWITCH_NEEDS if to else FENCE_NEEDS

@@ -32,7 +32,8 @@ def _name_unlisted_hosts(
     options: Options, runtime: Runtime, unlisted_hosts: Sequence[UnlistedHost]
 ) -> list[HostToRemove]:
     """Give each address a unique name: from the inventory, the address book or HAProxy's configuration."""
-    context, fact = runtime.context, ConfiguredServersFact(runtime.context.inventory.cluster.base_dir)
+    context = runtime.context
+    fact = ConfiguredServersFact(runtime.context.inventory.cluster.base_dir)
     facts = runtime.refresh_facts(dict.fromkeys(context.proxy_names, (fact,)))
     names = {
         address: name
@@ -40,8 +41,10 @@ def _name_unlisted_hosts(
         for address, name in (facts.get_or_none(fact, proxy) or {}).items()
         if is_plain_name(name)  # it may reach a Match exec command in ~/.ssh/config
     }
-    listed, known = {host.address: host for host in context.hosts}, read_address_book(options.state_directory)
-    found, taken = [], set(context.host_names)
+    listed = {host.address: host for host in context.hosts}
+    known = read_address_book(options.state_directory)
+    found = []
+    taken = set(context.host_names)
     for each in unlisted_hosts:
         entry = listed.get(each.address)
         if entry is None:
@@ -133,7 +136,8 @@ def remove_hosts(
         done = _outcomes(removal, Status.CHANGED)
         console.log([Line(f"{each.place}: {line}", Style.WARNING) for each in done for line in each.lines])
         names = ", ".join(f"the vote of {h.name}" if h.unlisted.loses_vote else h.name for h in removal.hosts)
-        records, change = session.records, f"remove {names} from the cluster"
+        records = session.records
+        change = f"remove {names} from the cluster"
         confirmed = options.yes or (records and records.protected and records.confirm_guarded([change]))
         if console.prompter and not confirmed and not console.confirm(f"{change}?"):
             raise Refused("nothing was changed")

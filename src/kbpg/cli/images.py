@@ -61,7 +61,8 @@ def update(
 
     After confirmation this sets build.revision in the inventory and runs apply-all.
     """
-    options, revision = ctx.obj, f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
+    options = ctx.obj
+    revision = f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
     with (
         Console.from_options(options) as console,
         open_session_with_spinner(options, console, "images update", SET_REVISION_NEEDS) as session,

@@ -108,7 +108,8 @@ def is_first_installation(report: Report, context: Context) -> bool:
 
 def format_first_installation_plan(report: Report) -> list[Line]:
     """Return the plan of a first installation: one line per step, and any warnings."""
-    changes, lines = report.outcomes_with_status(*CHANGE_STATUSES), []
+    changes = report.outcomes_with_status(*CHANGE_STATUSES)
+    lines = []
     for step in dict.fromkeys(each.step for each in changes):
         lines.append(Line(f"{step.label:15} {step.summary}"))
         texts = (text for each in changes if each.step == step for text in each.lines)
@@ -434,7 +435,8 @@ class StepPrinter:
         style = Style.BAD if Status.FAILED in statuses else Style.GOOD
         text = f"{format_status_counts(outcomes)}, {seconds:.1f} s"
         if statuses == {Status.NOT_ATTEMPTED}:
-            style, text = Style.QUIET, "not attempted"
+            style = Style.QUIET
+            text = "not attempted"
         self._console.log([Line(f"{step.label:<16} {text}", style)])
 
     def report_progress(self, place: str, text: str) -> None:
@@ -449,5 +451,6 @@ class StepPrinter:
 
     def _print_buffered_changes(self) -> None:
         with self._lock:
-            outcomes, self._stage = self._stage, []
+            outcomes = self._stage
+            self._stage = []
         self._console.log(format_applied_changes(outcomes))

@@ -50,7 +50,8 @@ def reboot(
     started = time.monotonic()
     inventory = load(options.inventory_path)
     remaining = list(dict.fromkeys(inventory.host(name).name for name in split_host_names(host)))
-    remaining, done = remaining or [each.name for each in inventory.hosts], list[str]()
+    remaining = remaining or [each.name for each in inventory.hosts]
+    done = list[str]()
     outage = len(inventory.proxies) == 1 and inventory.proxies[0].name in remaining
     with Console.from_options(options) as console:
         warning = " clients cannot connect while the only proxy is down" if outage else ""

@@ -29,7 +29,8 @@ ROLES_STEP = 5
 
 def run_and_record(session: Session, steps: Sequence[Step], run: Callable[[], Report]) -> Report:
     """Call `run`, which applies `steps`. Step 00 alone changes no host, and is not recorded."""
-    numbers, context = {step.number for step in steps}, session.context
+    numbers = {step.number for step in steps}
+    context = session.context
     if session.records is None or numbers == {0}:
         return run()
     all_steps = catalogue.all_steps(context.capabilities)
@@ -42,7 +43,8 @@ def run_and_record(session: Session, steps: Sequence[Step], run: Callable[[], Re
 
 def plan_outcomes(session: Session) -> list[ResourceOutcome]:
     """Return what a plan says about outdated files and `cluster.protect`."""
-    records, found = session.records, []
+    records = session.records
+    found = []
     if records is None:
         return []
     records.print_notices()
@@ -140,7 +142,8 @@ def show_history(options: Options) -> None:
 def show_diff(options: Options, number: int | None) -> int:
     with Console.from_options(options) as console:
         records = _read_records(options, console, "inventory diff")
-        revision, local = find_revision(records, number), records.snapshot.settings
+        revision = find_revision(records, number)
+        local = records.snapshot.settings
         lines = format_changes(revision.settings, local)
         if options.json:
             changes = _changes_to_json(revision.settings, local)

@@ -133,7 +133,10 @@ class _Recovery:
     def __init__(
         self, options: Options, console: Console, journal: Journal, stack: ExitStack, settings: Ssh
     ) -> None:
-        self._options, self._console, self._journal, self._stack = options, console, journal, stack
+        self._options = options
+        self._console = console
+        self._journal = journal
+        self._stack = stack
         self._settings = settings
         self._new = NewFiles()
         self._gaps: list[Gap] = []
@@ -143,7 +146,8 @@ class _Recovery:
     def connect(self, address: str, base_dir: str, from_host: str | None) -> None:
         """Connect to the hosts in the newest record: the first host may have been down during the last changes."""
         self._console.show_spinner("connecting to the hosts")
-        options, path = self._options, f"{Layout(base_dir).state_dir}/{APPLIED_STATE.name}"
+        options = self._options
+        path = f"{Layout(base_dir).state_dir}/{APPLIED_STATE.name}"
         first = ssh.connect(
             address,
             address,

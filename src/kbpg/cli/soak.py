@@ -39,7 +39,8 @@ def run_soak(
     options: Options, order: DrillRequest, confirmation: str, events: int | None, restores: int | None
 ) -> int:
     """Run the soak test, print its result and return the exit code. Raises `KbpgError` if it cannot start."""
-    inventory, started = load(options.inventory_path), datetime.now(UTC)
+    inventory = load(options.inventory_path)
+    started = datetime.now(UTC)
     lab = require_lab_or_confirmation(inventory, confirmation)
     if inventory.backup is None:
         raise UsageError("soak: the inventory has no `backup:`")

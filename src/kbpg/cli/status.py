@@ -227,7 +227,8 @@ def _collect_status_with_full_timeout(session: Session, options: Options) -> Clu
         parallel_map(
             connect, [name for name, error in session.unreachable.items() if isinstance(error, Unreachable)]
         )
-        hosts, timeout = links.connected_hosts, session.context.inventory.ssh.connect_timeout
+        hosts = links.connected_hosts
+        timeout = session.context.inventory.ssh.connect_timeout
         lost = {name: error for name, error in session.unreachable.items() if name not in hosts}
         return _collect(session, hosts, lost, deadline=timeout)
 

@@ -76,7 +76,8 @@ def format_status_screen(status: ClusterStatus) -> list[Line]:
 
 def status_to_json(status: ClusterStatus) -> dict[str, Any]:
     """Return what `--json` prints; its keys are in docs/json.md."""
-    health, state = status.health, asdict(status.health.state)
+    health = status.health
+    state = asdict(status.health.state)
     return {
         "cluster": status.cluster,
         "at": status.at.isoformat(timespec="milliseconds"),
@@ -169,7 +170,8 @@ def _role_label(member: MemberStatus) -> str:
 
 
 def _proxy_table_row(proxy: ProxyStatus) -> Row:
-    haproxy, pgbouncer = _describe_haproxy_state(proxy), _describe_pgbouncer_state(proxy)
+    haproxy = _describe_haproxy_state(proxy)
+    pgbouncer = _describe_pgbouncer_state(proxy)
     well = bool(proxy.routes_to) and pgbouncer == "up"
     return (Style.PLAIN if well else Style.WARNING), (
         proxy.name,

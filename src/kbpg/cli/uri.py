@@ -91,7 +91,8 @@ def uri(
     users = {credentials.app_user: "app", credentials.superuser: "superuser"}
     require_one_of("role", role, (*users, *inventory.login_roles))
     name = role or credentials.app_user
-    access, database = access_of(inventory, name), database or default_database(inventory, name)
+    access = access_of(inventory, name)
+    database = database or default_database(inventory, name)
     if access.method == "ldap" and kind is UriKind.POOLED and not pooled:
         kind = UriKind.DIRECT
     is_open = access.method != "ldap" if kind.is_pooled else access.allows_unpooled

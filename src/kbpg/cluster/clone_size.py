@@ -69,7 +69,8 @@ class FileSystemFact(ShellFact[tuple[int, int]]):
 def read_data_size(runtime: Runtime, host: str) -> int:
     """Return the size in bytes of a host's data, including tablespaces. What cannot be read counts as 0."""
     paths = host_paths(runtime.context)
-    directory, tablespaces = RoomFact(paths.data_mount, paths.pgdata), _tablespace_sizes_fact(runtime)
+    directory = RoomFact(paths.data_mount, paths.pgdata)
+    tablespaces = _tablespace_sizes_fact(runtime)
     mounted = bool(runtime.context.inventory.postgresql.mounts)
     facts = runtime.refresh_facts({host: (directory, tablespaces) if mounted else (directory,)})
     sizes = facts.get_or_none(tablespaces, host) if mounted else None
@@ -104,11 +105,9 @@ def _read_clone_by_file_system(
     data_mount = host_paths(runtime.context).data_mount
     if not runtime.context.inventory.postgresql.mounts:
         return {data_mount: seen}
-    sizes, source_sizes, asked = (
-        _tablespace_sizes_fact(runtime),
-        _tablespace_sizes_fact(source),
-        seen.single_primary,
-    )
+    sizes = _tablespace_sizes_fact(runtime)
+    source_sizes = _tablespace_sizes_fact(source)
+    asked = seen.single_primary
     try:
         on_primary = source.refresh_facts({asked: (source_sizes,)}).get(source_sizes, asked)
         asked, disks = seen.host, [FileSystemFact(path) for path in (data_mount, *on_primary)]

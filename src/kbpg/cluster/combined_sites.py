@@ -21,7 +21,8 @@ _POSITION = (
 
 def combine_sites(first: Runtime, *others: Runtime) -> Runtime:
     """Return the hosts of all sites as one cluster, to pause and resume all proxies together."""
-    inventory, hosts = first.context.inventory, dict(first.hosts)
+    inventory = first.context.inventory
+    hosts = dict(first.hosts)
     for other in others:
         theirs = other.context.inventory
         inventory = inventory.model_copy(

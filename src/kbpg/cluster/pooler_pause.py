@@ -261,8 +261,10 @@ class PgBouncerControl:
     """Pauses and resumes all processes of one PgBouncer. `problem` explains why its clients may wait longer."""
 
     def __init__(self, context: Context, host: Writer) -> None:
-        self.name, self.problem = host.name, ""
-        self._context, self._host = context, host
+        self.name = host.name
+        self.problem = ""
+        self._context = context
+        self._host = host
         self._stack = ExitStack()
         self._lock = threading.Lock()
         self._guard: PauseGuard | None = None
@@ -383,7 +385,10 @@ class PoolerPause:
     def __init__(
         self, runtime: Runtime, names: Sequence[str], doing: str, leaving: str = "", *, lenient: bool = False
     ) -> None:
-        self._runtime, self._doing, self._leaving, self._lenient = runtime, doing, leaving, lenient
+        self._runtime = runtime
+        self._doing = doing
+        self._leaving = leaving
+        self._lenient = lenient
         self.each = {name: PgBouncerControl(runtime.context, runtime.hosts[name]) for name in names}
         self._progress = Progress(runtime.say)
         self._left_out: dict[str, str] = {}
@@ -559,7 +564,8 @@ def clear_leftover_pauses(runtime: Runtime) -> dict[str, tuple[str, ...]]:
 
     The caller holds kbpg's lock, so the command that began them has ended. Raises `HostError`.
     """
-    fact, facts = PAUSE_STATE.fact(runtime.context), PAUSE_STATE.read_all(runtime)
+    fact = PAUSE_STATE.fact(runtime.context)
+    facts = PAUSE_STATE.read_all(runtime)
     report = {}
     for name in runtime.context.proxy_names:
         if (file := facts.get_or_none(fact, name)) and (left := parse_pause_state_file(file.text)):

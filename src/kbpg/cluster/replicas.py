@@ -166,7 +166,8 @@ def _replay_progress_fact(context: Context) -> RowsFact:
 
 
 def _candidates_from_facts(runtime: Runtime, facts: Facts, leaving: str) -> list[Candidate]:
-    context, (node, fact) = runtime.context, _node_and_replication_facts(runtime.context)
+    context = runtime.context
+    (node, fact) = _node_and_replication_facts(runtime.context)
     hosts = hosts_by_member(facts, node, context.db_names)
     rows = {hosts.get(str(row[0]), str(row[0])): row for row in facts.get_or_none(fact, leaving) or ()}
     return [
@@ -214,9 +215,11 @@ def _why_not_promotable(context: Context, found: Candidate) -> str:
     synchronous commit a lagging replica can be promoted, and the primary sends it the rest while shutting down. A
     switchover is postponed while that lag exceeds the limit for read traffic.
     """
-    limit, key = max_lag_on_failover(context.inventory), "timers.maximum_lag_on_failover"
+    limit = max_lag_on_failover(context.inventory)
+    key = "timers.maximum_lag_on_failover"
     if limit is None:
-        limit, key = context.inventory.haproxy.replica_max_lag, "haproxy.replica_max_lag"
+        limit = context.inventory.haproxy.replica_max_lag
+        key = "haproxy.replica_max_lag"
     if found.state != "streaming":
         return NOT_STREAMING
     if synchronous_mode(context.inventory) and found.sync not in (*SYNCHRONOUS_STATES, "cascading"):
@@ -266,7 +269,8 @@ def choose_switchover_candidate(runtime: Runtime, leaving: str, to: str = "") ->
     runtime.context.inventory.topology.require_promotable(to)
     if to == leaving:
         raise UsageError(f"{to} is already the primary")
-    found, told = list[Candidate](), False
+    found = list[Candidate]()
+    told = False
     for _ in runtime.poll(candidate_timeout(runtime.context), each=[leaving, to]):
         found = [each for each in list_switchover_candidates(runtime, leaving) if to in ("", each.name)]
         if found and not found[0].why_not:
@@ -485,8 +489,10 @@ class ReplicaInspector:
     """Collects the facts about one replica in a single pass."""
 
     def __init__(self, context: Context, host: str) -> None:
-        paths, ports = host_paths(context), context.inventory.ports
-        self._context, self._host = context, host
+        paths = host_paths(context)
+        ports = context.inventory.ports
+        self._context = context
+        self._host = host
         self.node = NodeFact(ports.patroni)
         self.member = member_status_fact(context)
         self._data = DataFact(paths.data_mount)
@@ -495,14 +501,16 @@ class ReplicaInspector:
         self._self = recovery_state_fact(context)
 
     def read_state(self, runtime: Runtime) -> ReplicaState:
-        names, host = self._context.db_names, self._host
+        names = self._context.db_names
+        host = self._host
         member_facts = consensus_store(self._context).status_and_disk_facts()
         everywhere: tuple[Fact[object], ...] = (self.node, *member_facts, self._self, self._room)
         wanted: dict[str, tuple[Fact[object], ...]] = dict.fromkeys(names, everywhere)
         facts = runtime.refresh_facts({**wanted, host: (*everywhere, self._data, self._record)})
         nodes = {name: facts.get_or_none(self.node, name) for name in names}
         leaders = tuple(name for name, node in nodes.items() if node and node.is_primary)
-        mine, room = facts.get_or_none(self._self, host), facts.get_or_none(self._room, host) or (0, 0)
+        mine = facts.get_or_none(self._self, host)
+        room = facts.get_or_none(self._room, host) or (0, 0)
         seen = ReplicaState(
             host, leaders, leads=bool(mine and mine[0][0] is False), size=room[0], free=room[1]
         )
@@ -510,7 +518,8 @@ class ReplicaInspector:
 
     def _add_primary_state(self, runtime: Runtime, seen: ReplicaState) -> ReplicaState:
         """Add the state of the primary, if there is exactly one."""
-        facts, leader = runtime.facts, seen.single_primary
+        facts = runtime.facts
+        leader = seen.single_primary
         if not leader:
             return seen
         node = facts.get(self.node, leader)
@@ -528,7 +537,8 @@ class ReplicaInspector:
     def _add_data_ownership(self, facts: Facts, seen: ReplicaState) -> ReplicaState:
         """Add which cluster owns the data. Without a readable identifier, only the host's record decides."""
         data, record = facts.get(self._data, self._host), facts.get(self._record, self._host)
-        owner, inventory = Ownership.from_record(record.text if record else None), self._context.inventory
+        owner = Ownership.from_record(record.text if record else None)
+        inventory = self._context.inventory
         foreign = check_data_ownership(data, owner, inventory.cluster.name, inventory.versions.postgresql)
         return replace(
             seen,

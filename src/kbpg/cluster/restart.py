@@ -49,8 +49,10 @@ def await_rewind(runtime: Runtime, host: str) -> None:
     An interrupted pg_rewind leaves data that PostgreSQL cannot start on, and the node needs a new clone. Raises
     `NotConverged` if it stalls, and `HostError` if the connection to the host is lost.
     """
-    node, rewinding = NodeFact(runtime.context.inventory.ports.patroni), MendingFact()
-    at_work, told = time.monotonic(), False
+    node = NodeFact(runtime.context.inventory.ports.patroni)
+    rewinding = MendingFact()
+    at_work = time.monotonic()
+    told = False
     for _ in poll_while_advancing(runtime, [host], REWIND_TIMEOUT):
         facts = runtime.refresh_facts({host: (node, rewinding)})
         status = facts.get_or_none(node, host)

@@ -21,7 +21,8 @@ def rewind_clients_fact(context: Context) -> RowsFact:
 
 def await_rewinds(runtime: Runtime, primary: str) -> None:
     """Wait until no pg_rewind reads from `primary`. Raises `Refused` if one stalls."""
-    fact, names = rewind_clients_fact(runtime.context), ""
+    fact = rewind_clients_fact(runtime.context)
+    names = ""
     hosts = {str(host.address): host.name for host in runtime.context.inventory.db}
     progress = NodeProgress(runtime, runtime.context.db_names, TIMEOUT)
     for _ in runtime.poll(each=[primary], over=progress.has_stalled):

@@ -368,7 +368,8 @@ def write(pki: Pki, stored: StoredCertificates) -> tuple[str, ...]:
     keys = storage.recipients(stored.directory.parent, *map(stored.path, contents))
     with storage.writing(stored.directory, stored.directory):
         for name in sorted(names, key=_write_order):
-            path, is_key = stored.path(name), name.endswith(".key")
+            path = stored.path(name)
+            is_key = name.endswith(".key")
             if is_key:
                 storage.locate(path).unlink(missing_ok=True)  # or it could be certified again
                 path.with_suffix(".crt").unlink(missing_ok=True)

@@ -78,7 +78,8 @@ def issue(role: str, now: datetime, life: timedelta) -> tuple[ClientCertificate,
 
 
 def _describe(found: x509.Certificate) -> ClientCertificate:
-    role, pem = common_name(found), certificate_pem(found)
+    role = common_name(found)
+    pem = certificate_pem(found)
     return ClientCertificate(role, found.not_valid_after_utc, found.fingerprint(SHA256()).hex()[:12], pem)
 
 

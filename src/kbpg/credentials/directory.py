@@ -50,7 +50,8 @@ class CredentialsDirectory:
                 f"{self.path}: contains the inventory, but encrypted credentials need their own directory",
                 hint=f"move {self._credentials.name} and pki into one, and set credentials: in the inventory",
             )
-        keys, before = [member.key for member in team], self.members()
+        keys = [member.key for member in team]
+        before = self.members()
         force = force or set(team) != set(before)
         age.encrypt(self.path, b"", keys)
         changed = []
@@ -87,7 +88,8 @@ class CredentialsDirectory:
 
     def warnings(self) -> Iterator[str]:
         """Yield what is unencrypted, or would be missing from another checkout. Needs no private key."""
-        keys, secrets = [member.key for member in self.members()], self._secret_files()
+        keys = [member.key for member in self.members()]
+        secrets = self._secret_files()
         for file in secrets:
             if file.exists():
                 yield f"{file}: not encrypted; run kbpg credentials encrypt"

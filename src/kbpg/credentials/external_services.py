@@ -74,7 +74,8 @@ def load_external_certificates(
     """Read the files that the inventory names. Raises `CredentialsError`."""
     with _naming(ca_path := inventory.resolve_path(ca_file)):
         roots = parse_certificates(read_file(ca_path, follow=True, kind=".crt").reveal().encode())
-    ca, expiry = b"".join(map(certificate_pem, roots)), [(ca_path, max(r.not_valid_after_utc for r in roots))]
+    ca = b"".join(map(certificate_pem, roots))
+    expiry = [(ca_path, max(r.not_valid_after_utc for r in roots))]
     if not (certificate_file and key_file):
         return ExternalCertificates(ca, None, tuple(expiry))
     with _naming(key_path := inventory.resolve_path(key_file)):

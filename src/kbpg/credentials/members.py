@@ -27,7 +27,8 @@ def parse(text: str, source: str) -> list[Member]:
             f"{source}: contains a private key",
             hint="use the public key: the .pub file of an SSH key, or the output of age-keygen -y FILE",
         )
-    found, comment = [], ""
+    found = []
+    comment = ""
     for number, line in enumerate(text.split("\n"), 1):
         if line.startswith("<<<<<<< "):
             raise EncryptionError(

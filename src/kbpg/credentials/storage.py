@@ -38,7 +38,8 @@ def has_members(directory: Path) -> bool:
 
 def locate(path: Path) -> Path:
     """Return the file to read. Without a members file, `NAME.age` next to `NAME` is just the user's own copy."""
-    plain, encrypted = plain_path(path), encrypted_path(path)
+    plain = plain_path(path)
+    encrypted = encrypted_path(path)
     if os.path.lexists(encrypted) and (not os.path.lexists(plain) or any(map(has_members, path.parents))):
         return encrypted
     return plain
@@ -55,7 +56,8 @@ def decode(path: Path, data: bytes) -> bytes:
         return data
     from kbpg.credentials import age
 
-    content, plain = age.decrypt(path, data), plain_path(path)
+    content = age.decrypt(path, data)
+    plain = plain_path(path)
     if plain.is_file() and plain.read_bytes() != content:
         raise EncryptionError(
             f"{plain}: differs from {path.name}, and kbpg cannot tell which is current",

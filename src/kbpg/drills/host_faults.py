@@ -121,7 +121,8 @@ def _voters_except_target(ground: DrillCluster, target: str) -> list[str]:
 
 def _start_bulk_load(ground: DrillCluster, host: Writer) -> None:
     """Start the transaction in the background, over the node's Unix socket."""
-    port, user = ground.context.inventory.ports.postgresql, ground.context.credentials.superuser
+    port = ground.context.inventory.ports.postgresql
+    user = ground.context.credentials.superuser
     psql = ["psql", "-X", "-h", "/run/postgresql", "-p", str(port), "-U", user]
     psql += ["-d", DRILL_DATABASE, "-c", _BULK_LOAD_SQL]
     host.run(["docker", "exec", "--detach", "--user", OWNER, PATRONI, *psql])
@@ -199,7 +200,8 @@ def block_outgoing_ports(host: Writer, ports: list[int], seconds: float) -> None
 
     `seconds` is the planned duration; the host removes the rules by itself `BLOCK_EXPIRY` seconds after that.
     """
-    chain, user = f"{CHAIN_PREFIX}-{secrets.token_hex(3)}", OWNER.partition(":")[0]
+    chain = f"{CHAIN_PREFIX}-{secrets.token_hex(3)}"
+    user = OWNER.partition(":")[0]
     words = [chain, str(int(seconds) + BLOCK_EXPIRY), user, *map(str, ports)]
     host.run(["sh", "-c", _BLOCK_PORTS_SCRIPT, "kbpg-drill", *words])
 
@@ -237,7 +239,8 @@ def power_control_commands(inventory: Inventory, name: str, *, lab: bool) -> tup
     """Return the commands that power host `name` off and on. Raises `UsageError` if the inventory has none."""
     if lab:
         return ["sh", "-c", _LAB_POWER_OFF_SCRIPT, PREFIX + name], ["docker", "start", PREFIX + name]
-    drills, host = inventory.drills, inventory.host(name)
+    drills = inventory.drills
+    host = inventory.host(name)
     if not (drills.power_off and drills.power_on):
         raise UsageError(
             "this drill powers a host off, but the inventory has no power control commands",

@@ -165,7 +165,8 @@ def predicted_downtime(found: DrillResult, inventory: Inventory) -> RecoveryPred
 
 def explain_prediction_miss(found: DrillResult, inventory: Inventory) -> str | None:
     """Return a breakdown of the downtime if it is more than `PREDICTION_TOLERANCE` outside the prediction."""
-    expected, outage = predicted_downtime(found, inventory), client_downtime(found, AccessPath.POOLED)
+    expected = predicted_downtime(found, inventory)
+    outage = client_downtime(found, AccessPath.POOLED)
     if expected is None:
         return None
     if (
@@ -233,7 +234,8 @@ def build_json_report(drills: DrillSeries, inventory: Inventory) -> Document:
 
 
 def _drill_to_json(found: DrillResult, inventory: Inventory, run: int, of: int) -> Document:
-    expected, drill = predicted_downtime(found, inventory), found.drill
+    expected = predicted_downtime(found, inventory)
+    drill = found.drill
     pooled = client_downtime(found, AccessPath.POOLED).seconds
     ways = {
         way.value: found.attempts.get(way, [])

@@ -134,7 +134,9 @@ class Observer:
     """A context manager that polls every node and appends the results to `looks`."""
 
     def __init__(self, context: Context, links: ReconnectingHosts, clock: Callable[[], float]) -> None:
-        self._context, self._links, self._clock = context, links, clock
+        self._context = context
+        self._links = links
+        self._clock = clock
         self.looks: list[NodeSample] = []
         self._latest: dict[str, NodeSample] = {}
         self._ends = threading.Event()
@@ -158,11 +160,13 @@ class Observer:
 
     def replication_problem(self) -> str:
         """Return why there is not exactly one primary with all other nodes streaming from it, or ""."""
-        names, latest = self._context.db_names, dict(self._latest)
+        names = self._context.db_names
+        latest = dict(self._latest)
         silent = [name for name in names if (look := latest.get(name)) is None or look.node is None]
         if silent:
             return f"Patroni on {', '.join(silent)} is not responding"
-        knowledge, node = FactStore(), NodeFact(self._context.inventory.ports.patroni)
+        knowledge = FactStore()
+        node = NodeFact(self._context.inventory.ports.patroni)
         for name in names:
             knowledge.put(name, {node.key: latest[name].node})
         found = assess(self._context, Facts(knowledge, CLUSTER), AssessmentQueries(node))
@@ -181,7 +185,8 @@ class Observer:
 
     def _sample_node(self, asked: float, host: Writer) -> NodeSample:
         port = self._context.inventory.ports.patroni
-        node, cluster = NodeFact(port), ClusterFact(port)
+        node = NodeFact(port)
+        cluster = ClusterFact(port)
         try:
             answer = rest.request(host, "GET", port, node.path, timeout=NODE_TIMEOUT)
             status = node.parse(answer.status, answer.body)

@@ -114,7 +114,8 @@ def describe_skipped_drills(
 ) -> list[str]:
     if not {ALL_KEYWORD, RANDOM} & set(order.names):
         return []
-    chosen, lab = {drill.name for drill in drills}, host_faults.is_lab_inventory(inventory)
+    chosen = {drill.name for drill in drills}
+    lab = host_faults.is_lab_inventory(inventory)
     return [
         f"skipping {drill.name}: {_reason_drill_cannot_run(drill, inventory, lab=lab)}"
         for drill in all_drills(capabilities)
@@ -281,7 +282,8 @@ def _run_drill_phases(
 
 def _inject_fault_and_wait(found: DrillResult, scene: RunningDrill) -> None:
     """Inject the fault, then wait until clients resume or for its planned duration. Raises `KbpgError`."""
-    drill, clock = found.drill, scene.clock
+    drill = found.drill
+    clock = scene.clock
     progress = Progress(scene.ground.say)
     progress.begin(DrillPhase.INJECT)
     drill.strike(scene.ground, found.target)

@@ -145,7 +145,8 @@ def _return_to_original_disk(ground: DrillCluster, name: str) -> None:
 
 def _drop_drill_database(ground: DrillCluster, _: str) -> None:
     """Drop the drill database on the primary, terminating its sessions."""
-    primary, login = ground.current_primary(), ground.context.superuser_login()
+    primary = ground.current_primary()
+    login = ground.context.superuser_login()
     drop = SQL("drop database if exists {} with (force)").format(Identifier(DRILL_DATABASE))
     try:
         ground.links.call_on_host(primary, lambda host: sql.execute(host, login, drop))
@@ -293,7 +294,9 @@ def _power_on_hosts(plan: UndoPlan, opening: OpeningSession) -> None:
 
 def _run_undo_steps(plan: UndoPlan, opening: OpeningSession) -> None:
     """Run all undo steps, and delete the state file if they succeed. Failures are reported, not raised."""
-    context, complete, drill = opening.context, True, plan.interruption_message
+    context = opening.context
+    complete = True
+    drill = plan.interruption_message
     with reconnecting_host_links(context.inventory, opening.options, opening.journal, opening.hosts) as links:
         ground = DrillCluster(context, links, LocalHost(opening.journal), opening.say)
         for act in plan.undo:

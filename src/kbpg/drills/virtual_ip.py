@@ -32,7 +32,8 @@ def stop_pgbouncer(ground: DrillCluster, target: str) -> None:
 
 def await_move(scene: RunningDrill) -> None:
     """Wait until the former holder can connect to the address on another proxy. Raises `NotConverged`."""
-    ground, inventory = scene.ground, scene.ground.context.inventory
+    ground = scene.ground
+    inventory = scene.ground.context.inventory
     fact = ReachableFact(str(inventory.cluster.virtual_ip), inventory.ports.pgbouncer)
     if not Poll(MOVE_TIMEOUT, POLL_INTERVAL).until(lambda: ground.runtime.read(fact, scene.target)):
         raise NotConverged(f"{fact.address} did not move from {scene.target} within {MOVE_TIMEOUT:g} s")

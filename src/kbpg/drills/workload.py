@@ -118,17 +118,25 @@ class Client:
         pairs: bool = False,
     ) -> None:
         self.name = f"{access} client {number}"
-        self.number, self.access, self.attempts = number, access, list[Attempt]()
+        self.number = number
+        self.access = access
+        self.attempts = list[Attempt]()
         self.last_success = float("-inf")
-        self._connect, self._clock, self._pause, self._rows = connect, clock, pause, 2 if pairs else 1
-        self._ends, self._failed, self._next = threading.Event(), 0, 1
+        self._connect = connect
+        self._clock = clock
+        self._pause = pause
+        self._rows = 2 if pairs else 1
+        self._ends = threading.Event()
+        self._failed = 0
+        self._next = 1
         self._connection: psycopg.Connection[Any] | None = None
         self._warned = False
 
     def run(self) -> None:
         """Connect and run attempts, reconnecting after each error."""
         while not self._ends.is_set():
-            begun, stack = self._clock(), ExitStack()
+            begun = self._clock()
+            stack = ExitStack()
             try:
                 connection = stack.enter_context(self._connect(self._failed))
             except CLIENT_ERRORS as error:
@@ -163,7 +171,8 @@ class Client:
 
     def _attempt_write(self, connection: psycopg.Connection[Any]) -> bool:
         """Write the next rows in one transaction; return whether the connection is still usable."""
-        begun, first = self._clock(), self._next
+        begun = self._clock()
+        first = self._next
         self._next += self._rows
         self._warned = deciding = False
         told: tuple[float, int] = (0.0, 0)
@@ -211,7 +220,8 @@ class Client:
         error: Exception | None = None,
         told: tuple[float, int] = (0.0, 0),
     ) -> None:
-        ended, rows = self._clock(), self._rows if first else 0
+        ended = self._clock()
+        rows = self._rows if first else 0
         self.attempts.append(
             Attempt(self.number, first, rows, begun, ended, outcome, _first_line(error), *told)
         )

@@ -76,7 +76,8 @@ def find_blocking_sessions(
     for each in found:
         if each.blocked_by:
             continue
-        waiting, reached = list[ActiveSession](), {each.pid}
+        waiting = list[ActiveSession]()
+        reached = {each.pid}
         while more := [one for one in found if one.pid not in reached and reached & {*one.blocked_by}]:
             waiting += more
             reached |= {one.pid for one in more}

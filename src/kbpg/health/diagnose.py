@@ -224,7 +224,8 @@ def run_checks(snapshot: Snapshot, checks: Sequence[Check] | None = None) -> Dia
         for finding in _unreported_problems(snapshot, found, chosen):
             found.append(finding)
             conclusive.pop(finding.id, None)
-    mask, passed = Redactor.from_context(snapshot.context).mask, sum(conclusive.values())
+    mask = Redactor.from_context(snapshot.context).mask
+    passed = sum(conclusive.values())
     roots = _reduce_to_root_causes([_mask_secrets(finding, mask) for finding in found], chosen)
     roots.sort(key=lambda finding: -finding.severity)  # those of equal severity stay in catalog order
     return Diagnosis(tuple(roots), passed, len(conclusive) - passed, snapshot=snapshot)

@@ -316,10 +316,13 @@ class SqlQueries:
     """The SQL queries of the checks. Each is also listed in `on_db_hosts` or `on_proxies`."""
 
     def __init__(self, context: Context) -> None:
-        self._context, ports = context, context.inventory.ports
-        superuser, app = context.superuser_login(), pooled_login(context)
+        self._context = context
+        ports = context.inventory.ports
+        superuser = context.superuser_login()
+        app = pooled_login(context)
         self.versions = versions_fact(context)
-        self.on_db_hosts, self.on_proxies = [self.versions], list[RowsFact]()
+        self.on_db_hosts = [self.versions]
+        self.on_proxies = list[RowsFact]()
 
         self.identifier = self._on_nodes("identifier", _IDENTIFIER_SQL)
         self.slots = self._on_nodes("slots", _SLOTS_SQL)
@@ -383,7 +386,8 @@ class HealthQueries:
     """The facts that the checks use. The same objects serve to run the queries and to look up their results."""
 
     def __init__(self, context: Context) -> None:
-        ports, base = context.inventory.ports, context.inventory.cluster.base_dir
+        ports = context.inventory.ports
+        base = context.inventory.cluster.base_dir
         self.node = NodeFact(ports.patroni)
         self.cluster = ClusterFact(ports.patroni)
         self.config = ConfigFact(ports.patroni)
@@ -469,8 +473,10 @@ def _docker_queries(context: Context, host: str) -> list[Fact[object]]:
 
 
 def _queries_for_any_host(context: Context, host: str, ask: HealthQueries) -> Iterable[Fact[object]]:
-    inventory, containers = context.inventory, checked_containers(context, host)
-    patroni, address = patroni_image_name(inventory.versions.postgresql), inventory.cluster.virtual_ip
+    inventory = context.inventory
+    containers = checked_containers(context, host)
+    patroni = patroni_image_name(inventory.versions.postgresql)
+    address = inventory.cluster.virtual_ip
     images = {PATRONI: patroni, HAPROXY: HAPROXY_IMAGE, PGBOUNCER: PGBOUNCER_IMAGE}
     return (
         containers,

@@ -149,7 +149,8 @@ def wait_until_streaming_or_primary(runtime: Runtime, host: str) -> None:
 
 def _fix_data_directory_ownership(bench: RepairContext, repair: Repair) -> str:
     """Run step 01 to set owner and mode, then start Patroni if it has exited."""
-    runtime, host = bench.runtime, repair.host
+    runtime = bench.runtime
+    host = repair.host
     require_no_unfinished_rebuild(runtime, host)
     given = step_repair("01", host, repair.will)
     said = _apply_step(bench, given)
@@ -162,7 +163,8 @@ def _fix_data_directory_ownership(bench: RepairContext, repair: Repair) -> str:
 
 def _reinitialize_replica(bench: RepairContext, repair: Repair) -> str:
     """Reinitialize a replica unless it recovers within `SELF_RECOVERY_DEADLINE`: the logged error may be stale."""
-    runtime, host = bench.runtime, repair.host
+    runtime = bench.runtime
+    host = repair.host
     try:
         await_streaming(runtime, host, seconds=SELF_RECOVERY_DEADLINE)
     except NotConverged:
@@ -185,8 +187,10 @@ def _reset_parameter(bench: RepairContext, repair: Repair) -> str:
     """Run ALTER SYSTEM RESET, and reload through Patroni so that it notices a pending restart."""
     from psycopg.sql import SQL, Identifier
 
-    runtime, name = bench.runtime, repair.parameters["name"]
-    host, context = runtime.hosts[repair.host], runtime.context
+    runtime = bench.runtime
+    name = repair.parameters["name"]
+    host = runtime.hosts[repair.host]
+    context = runtime.context
     sql.execute(host, context.superuser_login(), SQL("ALTER SYSTEM RESET {}").format(Identifier(name)))
     request_patroni_change(context, host, "POST", "/reload", {})
     said = f"{name} on {repair.host} was reset"
@@ -249,7 +253,9 @@ def _reconnect_pooler(bench: RepairContext, repair: Repair) -> str:
 def _create_replication_slot(bench: RepairContext, repair: Repair) -> str:
     from psycopg.sql import SQL, Literal
 
-    runtime, leader, slot = bench.runtime, repair.parameters["leader"], repair.parameters["slot"]
+    runtime = bench.runtime
+    leader = repair.parameters["leader"]
+    slot = repair.parameters["slot"]
     now = find_primary(runtime)
     if now != leader:
         raise Refused(f"could not create the replication slot: the primary is now {now}, not {leader}")
@@ -366,7 +372,9 @@ class RepairLoop:
 
     def run(self) -> tuple[Diagnosis, list[RepairAttempt]]:
         """Try every available repair; return the last diagnosis and the attempts."""
-        diagnosis, attempts, tried = self.examine(), list[RepairAttempt](), set[RepairKey]()
+        diagnosis = self.examine()
+        attempts = list[RepairAttempt]()
+        tried = set[RepairKey]()
         while finding := _next_repairable_finding(diagnosis, tried):
             repair = finding.repair
             assert repair is not None  # noqa: S101 (only findings with a repair are selected)
@@ -381,7 +389,9 @@ class RepairLoop:
     ) -> tuple[RepairAttempt, Diagnosis]:
         if not self.guide.confirm_repair(finding, repair):
             return RepairAttempt(finding, RepairVerdict.DECLINED), before
-        started, error, said = time.monotonic(), None, ""
+        started = time.monotonic()
+        error = None
+        said = ""
         try:
             said = self.act(repair)
         except (KbpgError, NotKnown, OSError) as problem:
@@ -403,7 +413,8 @@ class RepairLoop:
         for _ in Poll(FINDING_CLEAR_TIMEOUT, DIAGNOSIS_INTERVAL, over=began_after_deadline):
             began = time.monotonic()
             diagnosis = self.examine()
-            keys, now = _unresolved_finding_keys(diagnosis), time.monotonic()
+            keys = _unresolved_finding_keys(diagnosis)
+            now = time.monotonic()
             since = since if keys == before else now
             steady = finding.key not in keys and now - since >= STABLE_FINDINGS_SECONDS
             if not hopeful or diagnosis.healthy or steady:

@@ -58,7 +58,9 @@ class Snapshot:
         unreachable: Mapping[str, HostError] | None = None,
         taken: float | None = None,
     ) -> None:
-        self.context, self.placed, self.taken = context, items, taken
+        self.context = context
+        self.placed = items
+        self.taken = taken
         self.facts = CountedFacts(facts)
         self.inventory = context.inventory
         self.unreachable: Mapping[str, HostError] = unreachable or {}

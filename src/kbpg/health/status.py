@@ -73,7 +73,8 @@ class ClusterStatus:
 
 def status_queries(context: Context, missing: Collection[str]) -> AssessmentQueries:
     """Return the queries for this inventory, except those that need a `missing` credentials file entry."""
-    ask, ports = AssessmentQueries.for_cluster(context), context.inventory.ports
+    ask = AssessmentQueries.for_cluster(context)
+    ports = context.inventory.ports
     member = replace(member_status_fact(context), settling=MEMBER_SETTLE_SECONDS)
     return replace(
         ask,
@@ -161,7 +162,8 @@ def collect_status(
     The default is `QUERY_DEADLINE`, or the longest `ssh.connect_timeout` that the inventory sets. `lost` are the
     unreachable hosts with their errors. Queries that need a password `missing` from the credentials file are skipped.
     """
-    ask, inventory = status_queries(context, missing), context.inventory
+    ask = status_queries(context, missing)
+    inventory = context.inventory
     added = [fact for hooks in context.capabilities.hooks(StatusHooks) for fact in hooks.facts(context)]
     added = [fact for fact in added if ask.postgres or not isinstance(fact, SqlFact)]
     login = "POSTGRES_APP_PASS" not in missing

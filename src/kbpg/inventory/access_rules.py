@@ -56,7 +56,8 @@ def access_of(inventory: Inventory, name: str) -> RoleAccess:
 
 def default_database(inventory: Inventory, name: str) -> str:
     """Return the application database if the role may use it, or else the first that it may."""
-    own, allowed = inventory.cluster.database, access_of(inventory, name).databases
+    own = inventory.cluster.database
+    allowed = access_of(inventory, name).databases
     return allowed[0] if allowed and own not in allowed else own
 
 
@@ -177,7 +178,8 @@ def pg_hba_sections(inventory: Inventory, kind: str) -> Iterator[tuple[str, list
     )
     for role in inventory.roles:
         if role.direct_from and not role.access.is_restricted:
-            own, origin = role.name == METRICS_ROLE, f"roles[{role.name}].direct_from"
+            own = role.name == METRICS_ROLE
+            origin = f"roles[{role.name}].direct_from"
             what = "the metrics exporter on each node" if own else "a role with direct_from in the inventory"
             yield (
                 f"Exception: {what}.",
@@ -214,7 +216,8 @@ def _server_records(
 
 
 def custom_records(inventory: Inventory) -> list[HbaRecord]:
-    ldap, found = inventory.access.ldap, []
+    ldap = inventory.access.ldap
+    found = []
     for index, record in enumerate(map(parse_record, inventory.access.pg_hba)):
         more = ldap.hba_options if ldap and record.method == LDAP else ""
         found.append(

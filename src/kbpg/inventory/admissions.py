@@ -150,7 +150,8 @@ class Rules:
 
     def method_for(self, login: Connection) -> Method | None:
         """Return how the client must authenticate; None if it is rejected."""
-        role, address = self.roles.get(login.role), IPv4Address(login.address)
+        role = self.roles.get(login.role)
+        address = IPv4Address(login.address)
         if role is None or not (self.firewall is None or any(address in each for each in self.firewall)):
             return None
         if login.database == REPLICATION and (self.pooler or not role.replication):

@@ -198,7 +198,8 @@ class _Composer:
         node = Node(_line_number(event), event.value, start=_start_offset(event), end=_end_offset(event))
         if not event.style:
             _reject_typographic_characters(event)
-            node.value, node.raw = parse_plain_scalar(event.value), event.value
+            node.value = parse_plain_scalar(event.value)
+            node.raw = event.value
         return node
 
     def _reject_unsupported(self, event: yaml.Event, loc: Loc) -> None:

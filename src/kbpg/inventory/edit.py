@@ -166,7 +166,9 @@ def append_list_entry(text: str, key: str, entry: Mapping[str, str]) -> str:
 
 def _append_block_item(text: str, node: Node, shown: str) -> str:
     """Return `text` with a line for a new entry at the end of the list, which may be empty."""
-    last, column, behind = node, INDENT, node.key
+    last = node
+    column = INDENT
+    behind = node.key
     if node.children:
         column = _column(text, text.rfind("-", 0, node.children[0].start))
         while last.children and text[last.start] not in "[{":
@@ -221,9 +223,11 @@ def to_yaml_string(value: str) -> str:
 
 def _insert_key(text: str, root: Node, path: Sequence[str], scalar: str) -> str:
     """Return `text` with a new key, creating any missing sections on its path."""
-    depth, section = 0, root
+    depth = 0
+    section = root
     while depth < len(path) and path[depth] in section.children:
-        section, depth = section.children[path[depth]], depth + 1
+        section = section.children[path[depth]]
+        depth = depth + 1
     rest = path[depth:]
     if section.flow or (section is not root and section.value is None and section.start != section.end):
         inner = f"{rest[-1]}: {scalar}"

@@ -304,10 +304,12 @@ def parse_and_validate(
     if errors := _add_shared_file(sources, path, unsaved):
         return None, problems + errors
     try:
-        inventory, errors = Inventory.model_validate(root.value), []
+        inventory = Inventory.model_validate(root.value)
+        errors = []
         inventory._sources = sources
     except ValidationError as exc:
-        inventory, errors = None, [translate_pydantic_error(error, root) for error in exc.errors()]
+        inventory = None
+        errors = [translate_pydantic_error(error, root) for error in exc.errors()]
     wrong = [error.loc for error in errors]
     if draft := inventory or _build_partial_inventory(root.value, wrong):
         errors += [root.problem_at(loc, text) for loc, text in find_violations(draft, wrong)]

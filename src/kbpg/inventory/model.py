@@ -591,7 +591,8 @@ class Inventory(Section):
     @property
     def images(self) -> BaseImages:
         """The base images: from `build.images`, or derived from `versions`."""
-        chosen, versions = self.build.images, self.versions
+        chosen = self.build.images
+        versions = self.versions
         return BaseImages(
             python=chosen.python or f"python:{versions.python}-slim-trixie",
             pgvector=chosen.pgvector
@@ -664,7 +665,8 @@ class Inventory(Section):
 
     def ssh_settings_for(self, host: Host) -> Ssh:
         """Return the effective SSH settings of `host`: its overrides, then those of `ssh:`."""
-        own, shared = host.ssh, self.ssh
+        own = host.ssh
+        shared = self.ssh
         key = own.key or shared.key
         known_hosts = own.known_hosts or shared.known_hosts
         return Ssh(

@@ -243,7 +243,8 @@ def predict_data_loss(inventory: Inventory, synchronous: int | None = None) -> D
     `maximum_lag_on_failover` behind the last position that the primary published (`Ha.is_lagging`, patroni/ha.py).
     The primary publishes it when it renews its lock; one that can no longer renew may write until the lock expires.
     """
-    mode, timers = inventory.cluster.synchronous, inventory.timers
+    mode = inventory.cluster.synchronous
+    timers = inventory.timers
     if mode == "off":
         limit = timers.maximum_lag_on_failover
         return DataLoss(

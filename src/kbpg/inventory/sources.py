@@ -43,7 +43,8 @@ def _merge_sections(own: Node, shared: Node, loc: Loc) -> list[InventoryProblem]
         ours = own.children.get(key)
         if ours is None or (ours.value is None and isinstance(theirs.value, dict)):
             assert isinstance(own.value, dict)  # noqa: S101 (only sections are merged)
-            own.children[key], own.value[key] = theirs, theirs.value
+            own.children[key] = theirs
+            own.value[key] = theirs.value
         elif isinstance(ours.value, dict) and (theirs.value is None or isinstance(theirs.value, dict)):
             problems += _merge_sections(ours, theirs, (*loc, key))
         elif ours.value is not None or theirs.value is not None:

@@ -104,13 +104,17 @@ def parse_duration(text: str, *, plain: str = "s") -> Fraction | None:
     written = _strip_digit_underscores(text)
     if re.fullmatch(_DIGITS, written):
         return Fraction(written) * DURATION_UNITS[plain]
-    total, at, last = Fraction(0), 0, None
+    total = Fraction(0)
+    at = 0
+    last = None
     while at < len(written):
         match = _PART.match(written, at)
         unit = DURATION_UNITS.get(_DURATIONS.get(match[2].lower(), "")) if match else None
         if match is None or unit is None or (last is not None and unit >= last):
             return None
-        total, at, last = total + Fraction(match[1]) * unit, match.end(), unit
+        total = total + Fraction(match[1]) * unit
+        at = match.end()
+        last = unit
     return total if last is not None else None
 
 

@@ -17,10 +17,8 @@ def zone_risks(inventory: Inventory) -> list[str]:
 
 
 def _losses(inventory: Inventory, zone: str) -> Iterator[str]:
-    lost, voters = (
-        sum(host.zone == zone for host in inventory.topology.voter_hosts),
-        len(inventory.topology.voters),
-    )
+    lost = sum(host.zone == zone for host in inventory.topology.voter_hosts)
+    voters = len(inventory.topology.voters)
     # A commit waits for so many standbys that it is on a majority of the voters
     has_majority = 2 * lost > voters
     if lost == voters:

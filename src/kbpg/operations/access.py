@@ -33,7 +33,8 @@ class RouteDecision:
 def explain(inventory: Inventory, role: str, database: str, address: str) -> list[RouteDecision]:
     """Return the decisions for a client that uses TLS where it is offered. Hosts that agree share one."""
     login = Connection(role, database, address, True, access_rules.groups_of(inventory, role))
-    ports, found = inventory.ports, dict[tuple[str, int, Decision], list[str]]()
+    ports = inventory.ports
+    found = dict[tuple[str, int, Decision], list[str]]()
     for route, port, hosts, decide in (
         ("pooled", ports.pgbouncer, inventory.proxies, _through_pgbouncer),
         ("direct", ports.primary, inventory.proxies, _through_haproxy),

@@ -58,7 +58,8 @@ def require_new_ca_trusted(runtime: Runtime) -> None:
     load_into_ssl_context(tls, LeafCertificate(certificate_pem(issued), key_pem(key)))
 
     def request(name: str) -> None:
-        host, port = runtime.hosts[name], inventory.ports.patroni
+        host = runtime.hosts[name]
+        port = inventory.ports.patroni
         try:
             with closing(rest.open_connection(host, host.address, port, rest.REQUEST_TIMEOUT, tls)) as link:
                 link.request("GET", "/liveness")
@@ -163,7 +164,8 @@ def _await_consensus_store(runtime: Runtime, name: str) -> None:
 
 def _reload_node(runtime: Runtime, name: str) -> None:
     """Patroni ignores the certificate in a cycle in which it has loaded another change, so it is asked repeatedly."""
-    host, inventory = runtime.hosts[name], runtime.context.inventory
+    host = runtime.hosts[name]
+    inventory = runtime.context.inventory
     expected = "".join(runtime.context.pki.hosts[name].certificate.decode().split())
 
     def presents_certificate() -> bool:

@@ -223,7 +223,8 @@ def validate_settings(runtime: Runtime, assignments: Sequence[SettingChange]) ->
     values = [
         (each, each.value) for each in assignments if each.is_postgresql_setting and each.value is not None
     ]
-    node, server = NodeFact(context.inventory.ports.patroni), SettingsFact(context.superuser_login())
+    node = NodeFact(context.inventory.ports.patroni)
+    server = SettingsFact(context.superuser_login())
     facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node, server, HardwareFact())))
     try:
         leader = primary_from_facts(facts, node, context.db_names)
@@ -353,7 +354,8 @@ def _await_primary(runtime: Runtime) -> None:
 
     A quorum is required too: by then Raft has either applied an unconfirmed change or dropped it for good.
     """
-    names, node = runtime.context.db_names, NodeFact(runtime.context.inventory.ports.patroni)
+    names = runtime.context.db_names
+    node = NodeFact(runtime.context.inventory.ports.patroni)
     with suppress(HostError):
         for _ in runtime.poll(PRIMARY_TIMEOUT, some=names):
             with suppress(NotKnown, NotConverged):
@@ -375,7 +377,8 @@ def verify_effective_settings(runtime: Runtime, trials: Mapping[str, ValueValida
     """Read the settings of every node and compare them with PostgreSQL's interpretation of the new values."""
     context = runtime.context
     names = context.db_names
-    server, errors = SettingsFact(context.superuser_login()), FileErrorsFact(context.superuser_login())
+    server = SettingsFact(context.superuser_login())
+    errors = FileErrorsFact(context.superuser_login())
     facts = runtime.refresh_facts(dict.fromkeys(names, (server, errors)))
     problems: list[str] = []
     in_force: dict[str, dict[str, str]] = {}
@@ -477,8 +480,10 @@ class ConfigComparison:
 def compare_config_with_inventory(runtime: Runtime, unreachable: Sequence[str] = ()) -> ConfigComparison:
     """Read the configuration from the hosts. Raises `NotConverged` without a primary, whose view is authoritative."""
     context = runtime.context
-    ports, names = context.inventory.ports, context.db_names
-    node, config = NodeFact(ports.patroni), ConfigFact(ports.patroni)
+    ports = context.inventory.ports
+    names = context.db_names
+    node = NodeFact(ports.patroni)
+    config = ConfigFact(ports.patroni)
     server = SettingsFact(context.superuser_login())
     reachable = [name for name in names if name not in unreachable]
     overridden = overrides_fact(context)

@@ -72,7 +72,8 @@ class Migration:
         self._runtime = runtime
         self._target = store
         self._progress = RecordedProgress(record, self._save, runtime.say)
-        self._old, self._new = runtime.context, with_store(runtime.context, store)
+        self._old = runtime.context
+        self._new = with_store(runtime.context, store)
         self._bridge = Bridge(self._old, self._new)
         self._hosts = [name for name in runtime.context.db_names if name in runtime.hosts]
         self._node = NodeFact(runtime.context.inventory.ports.patroni)
@@ -151,7 +152,8 @@ class Migration:
                 hint="list the same db hosts as before, finish the migration with kbpg apply-all (and --host, if a "
                 "host is lost), and then change them",
             )
-        asking, port = self._runtime.hosts[self._hosts[0]], self._old.inventory.ports.patroni
+        asking = self._runtime.hosts[self._hosts[0]]
+        port = self._old.inventory.ports.patroni
         for host in self._old.db_hosts:
             if host.name not in self._hosts and is_listening(asking, host.address, port):
                 raise Refused(

@@ -128,7 +128,8 @@ def why_not_recover(context: Context, seen: RecoveredSecrets) -> Refused | None:
         )
     if find_invalid_passwords(seen.passwords):
         return _invalid_passwords_error(seen)
-    written, used = _external_secrets_in_file(context).get(BACKUP_KEY), seen.external_secrets.get(BACKUP_KEY)
+    written = _external_secrets_in_file(context).get(BACKUP_KEY)
+    used = seen.external_secrets.get(BACKUP_KEY)
     if written and used and written != used:
         return Refused(
             f"{BACKUP_KEY} in {context.inventory.credentials_path} differs from the key that the hosts "
@@ -196,7 +197,8 @@ def build_credentials(context: Context, seen: RecoveredSecrets, app_password: Se
     External secrets come from the user's file, or else from the hosts, even if the inventory has no backups now: old
     ones may exist. They are never generated.
     """
-    cluster, found = context.inventory.cluster, seen.passwords
+    cluster = context.inventory.cluster
+    found = seen.passwords
     return Credentials(
         superuser=cluster.superuser,
         app_user=cluster.app_user,

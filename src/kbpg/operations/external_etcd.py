@@ -34,7 +34,8 @@ def delete_cluster_keys(runtime: Runtime, system_identifiers: Collection[str]) -
 
     A failure is only reported: it must not prevent the removal of a cluster whose etcd is gone.
     """
-    fact, why = ExternalEtcdFact.from_context(runtime.context), "no db host can use it"
+    fact = ExternalEtcdFact.from_context(runtime.context)
+    why = "no db host can use it"
     for name, view in _read_views(runtime, fact).items():
         if not view.has_quorum:
             continue

@@ -114,7 +114,8 @@ def _check_quorum(seen: FailoverState) -> Refused | None:
 
 
 def _check_candidate(seen: FailoverState) -> Refused | None:
-    node, position = seen.nodes[seen.host], seen.positions[seen.host]
+    node = seen.nodes[seen.host]
+    position = seen.positions[seen.host]
     if isinstance(node, str):
         return Refused(f"cannot fail over to {seen.host}: {node}", hint=_suggest_other_candidate(seen))
     if isinstance(position, str):
@@ -199,8 +200,10 @@ def read_failover_state(runtime: Runtime, host: str) -> FailoverState:
 
 def _read_node_roles(runtime: Runtime, host: str) -> FailoverState:
     """Return the state without the WAL positions. This is fast."""
-    context, names = runtime.context, runtime.context.db_names
-    node, self_ = NodeFact(context.inventory.ports.patroni), recovery_state_fact(context)
+    context = runtime.context
+    names = runtime.context.db_names
+    node = NodeFact(context.inventory.ports.patroni)
+    self_ = recovery_state_fact(context)
     consensus = read_consensus(runtime)
     facts = runtime.refresh_facts(dict.fromkeys(names, (node, self_)))
     nodes = {name: _node_status_or_error(facts, node, name) for name in names}
@@ -259,7 +262,8 @@ def _request_failover(runtime: Runtime, host: str, member: str) -> None:
 
 def await_promotion(runtime: Runtime, host: str) -> int:
     context = runtime.context
-    node, self_ = NodeFact(context.inventory.ports.patroni), recovery_state_fact(context)
+    node = NodeFact(context.inventory.ports.patroni)
+    self_ = recovery_state_fact(context)
     for _ in poll_while_advancing(runtime, [host], PROMOTION_TIMEOUT):
         facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node, self_)))
         leaders = [n for n in context.db_names if (found := facts.get_or_none(node, n)) and found.is_primary]

@@ -45,11 +45,10 @@ class FencePlan:
 
 def _read_nodes(runtime: Runtime) -> tuple[dict[str, NodeStatus], dict[str, dict[str, Member]]]:
     """Return each responding node's status, and its view of the members. All are keyed by inventory name."""
-    port, names = (
-        runtime.context.inventory.ports.patroni,
-        {h.address: h.name for h in runtime.context.topology.voter_hosts},
-    )
-    node, cluster = NodeFact(port), ClusterFact(port)
+    port = runtime.context.inventory.ports.patroni
+    names = {h.address: h.name for h in runtime.context.topology.voter_hosts}
+    node = NodeFact(port)
+    cluster = ClusterFact(port)
     facts = runtime.refresh_facts({name: (node, cluster) for name in names.values() if name in runtime.hosts})
     nodes = {name: found for name in names.values() if (found := facts.get_or_none(node, name))}
     return nodes, {
@@ -63,8 +62,10 @@ def _lock_holders(views: Mapping[str, Mapping[str, Member]]) -> set[str]:
 
 def plan_fencing(runtime: Runtime) -> FencePlan:
     """Changes nothing. Raises `Refused`."""
-    (nodes, views), names = _read_nodes(runtime), runtime.context.topology.voters
-    paused, holders = any(node.paused for node in nodes.values()), _lock_holders(views)
+    (nodes, views) = _read_nodes(runtime)
+    names = runtime.context.topology.voters
+    paused = any(node.paused for node in nodes.values())
+    holders = _lock_holders(views)
     if not holders and paused and any(node.receiving for node in nodes.values()):
         holders = (
             set(names) - nodes.keys()

@@ -128,7 +128,8 @@ class Removal:
         """Ask from the primary or another db host, since kbpg may not be able to log in at `address`."""
         asking = self.primary or next((n for n in self._target.db_names if n in self._runtime.hosts), "")
         if address not in self._listening:
-            port, host = self._target.inventory.ports.patroni, self._runtime.hosts.get(asking)
+            port = self._target.inventory.ports.patroni
+            host = self._runtime.hosts.get(asking)
             self._listening[address] = host is not None and is_listening(host, address, port)
         return self._listening[address]
 
@@ -171,7 +172,8 @@ class Removal:
             )
         if not self.primary:
             raise Refused(f"cannot remove {names}: there is no primary", hint="kbpg diagnose")
-        current, wanted = self._nodes_with_data(), self._target.topology.voters
+        current = self._nodes_with_data()
+        wanted = self._target.topology.voters
         voting = [name for name in current if not self._runs_without_vote(name)]
         if self._alive and 2 * len(voting) <= len(wanted) < 2 * len(current):
             raise Refused(
@@ -190,7 +192,8 @@ class Removal:
         return bool(status and status.progress.replica_only)
 
     def _nodes_with_data(self) -> list[str]:
-        node, names = NodeFact(self._target.inventory.ports.patroni), self._runtime.context.db_names
+        node = NodeFact(self._target.inventory.ports.patroni)
+        names = self._runtime.context.db_names
         streaming = streaming_replicas(self._runtime.facts, node, self.primary, names)
         return [name for name in self._target.topology.voters if name == self.primary or name in streaming]
 
@@ -200,7 +203,8 @@ class Removal:
         return Impact.RESTART if self._reachable_as(host) else Impact.NONE
 
     def describe(self, host: HostToRemove) -> list[str]:
-        paths, roles = host_paths(self._target), host.unlisted.roles
+        paths = host_paths(self._target)
+        roles = host.unlisted.roles
         if host.unlisted.moved:
             return [f"{host.unlisted.moved} no longer has the address {host.entry.address}"]
         if host.unlisted.loses_vote:
@@ -268,7 +272,9 @@ class Removal:
 
     def _remove_node(self, host: HostToRemove) -> None:
         """Stop Patroni, and remove its member. The last but one member must leave while it can still vote."""
-        runtime, address, reachable = self._runtime, self._member_address(host), self._reachable_as(host)
+        runtime = self._runtime
+        address = self._member_address(host)
+        reachable = self._reachable_as(host)
         if find_primary(runtime) == host.name:
             raise NotConverged(f"{host.name} has become the primary", hint="run the same command again")
         runtime.say(
@@ -288,7 +294,8 @@ class Removal:
     def _uninstall(self, host: HostToRemove) -> None:
         if host.unlisted.moved or host.name not in self._runtime.hosts:
             return
-        runtime, footprint = self._runtime, self._footprints[host.name]
+        runtime = self._runtime
+        footprint = self._footprints[host.name]
         if not host.unlisted.loses_vote:
             runtime.say(f"{host.name}: removing its containers and configuration")
         if host.was_db:  # it would remember the former members if it were added again
@@ -307,7 +314,8 @@ class Removal:
 
     def _drop_slots(self) -> None:
         """Let Patroni drop the slots now. It would recreate them until `member_slots_ttl` has passed."""
-        runtime, timers = self._runtime, self._target.inventory.timers
+        runtime = self._runtime
+        timers = self._target.inventory.timers
         slots = RowsFact(runtime.context.superuser_login(), "physical slots", _SLOTS, live=True)
         config = ConfigFact(runtime.context.inventory.ports.patroni)
         facts = runtime.refresh_facts({self.primary: (slots, config)})

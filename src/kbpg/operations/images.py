@@ -77,9 +77,11 @@ def hosts_architecture(runtime: Runtime) -> str:
 
 def build_revision(runtime: Runtime, revision: str, *, pull: bool) -> list[PackageChange]:
     """Build the images of a new revision, and return how they differ from the cluster's. Raises `KbpgError`."""
-    architecture, current = hosts_architecture(runtime), cluster_images(runtime.context)
+    architecture = hosts_architecture(runtime)
+    current = cluster_images(runtime.context)
     old = installed_packages(runtime)
-    builder, bases = image.choose_build_host(runtime, architecture), runtime.context.inventory.images
+    builder = image.choose_build_host(runtime, architecture)
+    bases = runtime.context.inventory.images
     for base in (bases.debian, bases.python, bases.pgvector) if pull else ():
         runtime.say(f"pulling {base} on {builder.name}")
         try:
@@ -137,7 +139,8 @@ def diff_package_versions(
 
 def previous_images(runtime: Runtime, updates: ImageUpdates) -> Context:
     """Return the context with the other images that the hosts still have. Raises `Refused` if there are none."""
-    context, architecture = runtime.context, hosts_architecture(runtime)
+    context = runtime.context
+    architecture = hosts_architecture(runtime)
     names = [name for spec, _ in cluster_images(context).values() for name in (spec.name, spec.previous_tag)]
     held = {name: inspect_images(host, names).values() for name, host in runtime.hosts.items()}
     revisions = {each.revision for images in held.values() for each in images}

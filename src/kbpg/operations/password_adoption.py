@@ -95,7 +95,9 @@ class SecretsInUse:
 def read_secrets_in_use(
     inventory: Inventory, hosts: Mapping[str, Reader], capabilities: Capabilities
 ) -> SecretsInUse:
-    paths, known, found = Layout(inventory.cluster.base_dir), FactStore(), SecretsInUse()
+    paths = Layout(inventory.cluster.base_dir)
+    known = FactStore()
+    found = SecretsInUse()
     patroni = PatroniInUseFact(f"{paths.patroni_dir}/secrets.yml")
     pooler = PoolerInUseFact(f"{paths.pgbouncer_dir}/userlist.txt")
     more = [fact for hooks in capabilities.hooks(OperationHooks) for fact in hooks.secret_facts(inventory)]

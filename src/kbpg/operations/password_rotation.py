@@ -130,7 +130,8 @@ def rotate(sites: Sequence[RotatingSite], names: Collection[str], pause_options:
     cost: list[str] = []
     if rotation.ROTATED_SEPARATELY in names:
         for each in reversed(sites):
-            write, paused = partial(_write_patroni_files, each.apply), _all_proxies(sites)
+            write = partial(_write_patroni_files, each.apply)
+            paused = _all_proxies(sites)
             cost += store_operations(each.runtime).change_password(write, pause_options, paused)
         # This is all that etcd needs. With Raft it records the files that an interrupted run did not record
         write_db_host_passwords()
@@ -203,7 +204,8 @@ def _switch_pgbouncer_password(sites: Sequence[RotatingSite], pause_options: Pau
 
 def _switch_application_passwords(sites: Sequence[RotatingSite], names: Collection[str]) -> None:
     """Alter the applications' roles, and update PgBouncer for them and for the superuser."""
-    source, keys = sites[0], application_password_keys(names)
+    source = sites[0]
+    keys = application_password_keys(names)
     progress = Progress(source.runtime.say)
     with ExitStack() as stack:
         paused = False
@@ -228,7 +230,8 @@ def _switch_application_passwords(sites: Sequence[RotatingSite], names: Collecti
 
 def _needs_pause(sites: Sequence[RotatingSite], keys: Collection[str]) -> bool:
     """Return whether a role that has clients still has its old password."""
-    source, credentials = sites[0].runtime, sites[0].runtime.context.credentials
+    source = sites[0].runtime
+    credentials = sites[0].runtime.context.credentials
     in_use = {pool.name for each in sites for pool in pools_in_use(each.runtime, keys)} if keys else set()
     return not all(
         _has_password(source, role_for_password_key(credentials, key), credentials.values()[key])

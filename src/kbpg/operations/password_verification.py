@@ -74,7 +74,8 @@ def verify_passwords(runtimes: Sequence[Runtime], names: Collection[str]) -> lis
     Raises `NotConverged` with each endpoint that, at the timeout, rejects the new password or accepts the old one.
     """
     context = runtimes[0].context
-    new, old = context.credentials.values(), (context.credentials.previous or context.credentials).values()
+    new = context.credentials.values()
+    old = (context.credentials.previous or context.credentials).values()
     deadline = 2 * context.inventory.timers.loop_wait + RELOAD_MARGIN
     endpoints = [
         endpoint
@@ -137,8 +138,10 @@ POOL_LOGIN_TIMEOUT = 3.0
 
 def pools_in_use(runtime: Runtime, names: Collection[str]) -> list[LoginEndpoint]:
     """Return a login, without a query, for each pool that has clients with one of the passwords `names`."""
-    context, fact = runtime.context, _pools_fact(runtime.context)
-    credentials, port = context.credentials, context.inventory.ports.pgbouncer
+    context = runtime.context
+    fact = _pools_fact(runtime.context)
+    credentials = context.credentials
+    port = context.inventory.ports.pgbouncer
     name_of = {role_for_password_key(credentials, name): name for name in names}
     if "POSTGRES_SUPERPASS" in names:
         name_of[credentials.superuser] = "POSTGRES_SUPERPASS"
@@ -166,7 +169,8 @@ def log_in_to_pools(runtime: Runtime, names: Collection[str]) -> None:
 
     A role's pools share its keys, so the first login that finishes is enough.
     """
-    pools, passwords = pools_in_use(runtime, names), runtime.context.credentials.values()
+    pools = pools_in_use(runtime, names)
+    passwords = runtime.context.credentials.values()
     ends = time.monotonic() + POOL_LOGIN_TIMEOUT
     logins = defaultdict(list)
     for pool in pools:
@@ -185,7 +189,8 @@ def _pools_fact(context: Context) -> pgbouncer.PoolsFact:
 
 def _endpoints_for_password(runtime: Runtime, name: str) -> Iterator[LoginEndpoint]:
     context = runtime.context
-    ports, own = context.inventory.ports, context.credentials
+    ports = context.inventory.ports
+    own = context.credentials
     on_servers = {
         "POSTGRES_SUPERPASS": (own.superuser, _QUERY),
         "POSTGRES_REPLICATION_PASS": (REPLICATION_USER, ""),
@@ -303,7 +308,8 @@ def _store_accepts_password(context: Context, host: Reader, password: Secret) ->
 def _rest_api_accepts_password(context: Context, host: Reader, password: Secret) -> bool:
     """Send Patroni a PATCH that changes nothing, with only this password."""
     body: dict[str, Any] = {"kbpg_wakes_patroni": None}
-    port, login = context.inventory.ports.patroni, (REST_USER, password)
+    port = context.inventory.ports.patroni
+    login = (REST_USER, password)
     try:
         answer = rest.request(
             host,

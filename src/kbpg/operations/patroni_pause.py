@@ -70,7 +70,9 @@ def resume(runtime: Runtime) -> PauseObservation:
 def _set_pause_and_confirm(runtime: Runtime, *, paused: bool) -> PauseObservation:
     """Make the change through any responding node; the consensus store passes it on to the others."""
     port = runtime.context.inventory.ports.patroni
-    names, node, config = runtime.context.db_names, NodeFact(port), ConfigFact(port)
+    names = runtime.context.db_names
+    node = NodeFact(port)
+    config = ConfigFact(port)
     facts = runtime.refresh_facts(dict.fromkeys(names, (node, config)))
     answering = [name for name in names if facts.get_or_none(node, name)]
     if not answering:

@@ -329,13 +329,16 @@ class Rebuild:
     """Rebuilds the Raft cluster on the connected hosts."""
 
     def __init__(self, runtime: Runtime, without: tuple[str, ...] = ()) -> None:
-        self.runtime, self._context, self._without = runtime, runtime.context, without
+        self.runtime = runtime
+        self._context = runtime.context
+        self._without = without
         self.names = [name for name in runtime.context.topology.voters if name in runtime.hosts]
         self._voters = runtime.context.inventory.topology.voters
         self._siblings = [name for name in self._voters if name in runtime.hosts and name not in self.names]
         """During an upgrade, the members whose nodes belong to the other cluster."""
         paths = host_paths(runtime.context)
-        self._raft, self._config = paths.raft_dir, f"{paths.patroni_dir}/patroni.yml"
+        self._raft = paths.raft_dir
+        self._config = f"{paths.patroni_dir}/patroni.yml"
         self._secrets = f"{paths.patroni_dir}/{SECRETS_FILE}"
         self._record = FileFact(ownership_record_path(paths.base))
         self._data = DataFact(paths.data_mount)
@@ -354,7 +357,9 @@ class Rebuild:
                 break
         note = RAFT_REBUILD_STATE.fact(runtime.context)
         facts = runtime.refresh_facts(dict.fromkeys(self.names, (DB_CONTAINERS, note, self._record)))
-        states, recorded, started = {}, {}, ""
+        states = {}
+        recorded = {}
+        started = ""
         for name in self.names:
             states[name] = patroni_container_state(facts.get_or_none(DB_CONTAINERS, name))
             record, left = facts.get_or_none(self._record, name), facts.get_or_none(note, name)
@@ -555,7 +560,8 @@ class Rebuild:
         stop_patroni_container(self.runtime, name)
 
     def _write_patroni_config(self, name: str, text: str) -> None:
-        context, host = self._context, self.runtime.hosts[name]
+        context = self._context
+        host = self.runtime.hosts[name]
         former = context.credentials.previous
         if former and former.raft_password != context.credentials.raft_password:
             # After an interrupted rotation, members would start with different passwords and never connect

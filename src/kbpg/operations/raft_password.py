@@ -98,9 +98,12 @@ class RaftPasswordState:
 def read_raft_password_state(runtime: Runtime) -> RaftPasswordState:
     """Query every member with the new password, and then with the old one."""
     context = runtime.context
-    port, own = context.inventory.ports.raft, context.credentials.raft_password
+    port = context.inventory.ports.raft
+    own = context.credentials.raft_password
     before = (context.credentials.previous or context.credentials).raft_password
-    new, old, silent = dict[str, ConsensusMember](), dict[str, ConsensusMember](), dict[str, str]()
+    new = dict[str, ConsensusMember]()
+    old = dict[str, ConsensusMember]()
+    silent = dict[str, str]()
 
     def query_with_either_password(name: str) -> None:
         try:
@@ -263,7 +266,8 @@ def _restart_remaining_voters(runtime: Runtime, write: WritePatroniFiles) -> lis
 def _restart_voters_in_turn(
     runtime: Runtime, write: WritePatroniFiles, pause_options: PauseOptions, proxies: Runtime
 ) -> list[str]:
-    began, lines = time.monotonic(), list[str]()
+    began = time.monotonic()
+    lines = list[str]()
     while (seen := _await_member_responses(runtime)).old:
         if not lines:
             runtime.say(
@@ -309,7 +313,8 @@ def _require_unpaused(runtime: Runtime) -> None:
     The pause is cluster-wide, so one node's response is enough; a node that is down may be the next to be repaired.
     Raises `NotConverged` if no node responds.
     """
-    names, node = runtime.context.db_names, NodeFact(runtime.context.inventory.ports.patroni)
+    names = runtime.context.db_names
+    node = NodeFact(runtime.context.inventory.ports.patroni)
     odd, silent = find_pause_mismatches(runtime, node, paused=False)
     if odd:
         raise Refused(

@@ -39,7 +39,8 @@ _NOT_RETURNED_HINT = "check its console, then run kbpg diagnose"
 
 def next_host_to_reboot(runtime: Runtime, remaining: list[str]) -> str:
     """Return the host to reboot next: replicas, then the primary, then the proxies."""
-    primary, db = find_primary(runtime), runtime.context.db_names
+    primary = find_primary(runtime)
+    db = runtime.context.db_names
     return min(remaining, key=lambda name: (name not in db, name == primary))
 
 

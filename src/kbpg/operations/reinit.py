@@ -114,14 +114,16 @@ def _make_room_for_clone(
     Returns the checked state and the directories that are kept. The data directory goes first, so that an
     interruption cannot leave a replica that starts without its tablespaces.
     """
-    path, inventory = host_paths(runtime.context).pgdata, runtime.context.inventory
+    path = host_paths(runtime.context).pgdata
+    inventory = runtime.context.inventory
     aside = f"{path}.broken-{directory_timestamp()}"
     seen = require_data_replaceable(runtime, watch, host)
     needed = read_tablespace_locations(runtime, seen.single_primary)
     if needed:
         runtime.hosts[host].run(["mkdir", "-p", path])  # Patroni removes it after every failed clone
     runtime.hosts[host].run(["mv", "-T", path, aside])
-    mounts, version = inventory.postgresql.mounts, inventory.versions.postgresql
+    mounts = inventory.postgresql.mounts
+    version = inventory.versions.postgresql
     kept = clear_tablespaces(runtime.hosts[host], aside, needed, mounts, version=version, keep=keep)
     if keep:
         return seen, [aside, *kept]
@@ -253,7 +255,8 @@ def await_streaming(
     """
     context = runtime.context
     node = NodeFact(context.inventory.ports.patroni)
-    found, leads = None, ""
+    found = None
+    leads = ""
     for _ in poll_while_advancing(runtime, [host], seconds):
         facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
         found = facts.get_or_none(node, host)

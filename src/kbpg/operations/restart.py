@@ -49,10 +49,8 @@ def restart_nodes(
             hint="kbpg diagnose",
         )
     pause_options = replace(LENIENT_PAUSE, without=without)
-    node, rollout = (
-        NodeFact(runtime.context.inventory.ports.patroni),
-        RestartOrder(runtime.context, pause_options),
-    )
+    node = NodeFact(runtime.context.inventory.ports.patroni)
+    rollout = RestartOrder(runtime.context, pause_options)
     facts = runtime.refresh_facts(dict.fromkeys(runtime.context.db_names, (node, *rollout.facts)))
     silent = [name for name in needed if facts.get_or_none(node, name) is None]
     if silent:

@@ -48,7 +48,8 @@ class Resolution:
 
 def read_branches(runtime: Runtime) -> dict[str, Branch]:
     """Return the WAL of each node that accepts writes."""
-    fact, names = BranchFact(runtime.context.superuser_login()), runtime.context.db_names
+    fact = BranchFact(runtime.context.superuser_login())
+    names = runtime.context.db_names
     facts = runtime.refresh_facts(dict.fromkeys(names, (fact,)))
     return {name: found for name in names if (found := facts.get_or_none(fact, name))}
 
@@ -56,17 +57,16 @@ def read_branches(runtime: Runtime) -> dict[str, Branch]:
 def plan_resolution(runtime: Runtime, primary: str) -> Resolution:
     """Changes nothing. Raises `Refused`."""
     runtime.context.inventory.topology.require_promotable(primary)
-    context, branches = runtime.context, read_branches(runtime)
+    context = runtime.context
+    branches = read_branches(runtime)
     if primary not in branches or len(branches) < 2:
         raise Refused(
             f"cannot demote the others: {primary} is not one of several primaries",
             detail=[f"nodes known to accept writes: {', '.join(branches) or 'none'}"],
             hint="kbpg diagnose",
         )
-    node, names = (
-        NodeFact(context.inventory.ports.patroni),
-        [n for n in context.db_names if n in runtime.hosts],
-    )
+    node = NodeFact(context.inventory.ports.patroni)
+    names = [n for n in context.db_names if n in runtime.hosts]
     facts = runtime.refresh_facts(dict.fromkeys(names, (node,)))
     if facts.get_or_none(node, primary) is None:
         raise Refused(
@@ -127,11 +127,14 @@ def _pause(runtime: Runtime, plan: Resolution) -> list[str]:
 
 def _move_data_aside(runtime: Runtime, name: str, tablespaces: list[str]) -> list[str]:
     """After a failure Patroni stays stopped."""
-    inventory, host, path = runtime.context.inventory, runtime.hosts[name], host_paths(runtime.context).pgdata
+    inventory = runtime.context.inventory
+    host = runtime.hosts[name]
+    path = host_paths(runtime.context).pgdata
     aside = f"{path}{DIVERGED_SUFFIX}{directory_timestamp()}"
     host.run(["sh", "-c", _STOP_AND_RENAME, path, aside], timeout=PATRONI_STOP_TIMEOUT + TIMEOUT)
     runtime.say(f"{name}: stopped, and its data moved to {aside}")
-    mounts, version = inventory.postgresql.mounts, inventory.versions.postgresql
+    mounts = inventory.postgresql.mounts
+    version = inventory.versions.postgresql
     kept = clear_tablespaces(host, aside, tablespaces, mounts, version=version, keep=True)
     _restart_patroni(runtime, name)
     return [aside, *kept]
@@ -165,8 +168,10 @@ def _pass_abandoned_timelines(runtime: Runtime, plan: Resolution) -> None:
 
 def _await_leader_lock(runtime: Runtime, primary: str) -> None:
     """A paused Patroni takes a free lock for a running primary, but neither starts nor promotes PostgreSQL."""
-    context, host = runtime.context, runtime.hosts[primary]
-    node, cluster = NodeFact(context.inventory.ports.patroni), ClusterFact(context.inventory.ports.patroni)
+    context = runtime.context
+    host = runtime.hosts[primary]
+    node = NodeFact(context.inventory.ports.patroni)
+    cluster = ClusterFact(context.inventory.ports.patroni)
     for _ in poll_while_advancing(runtime, [primary], context.inventory.timers.ttl + TIMEOUT):
         facts = runtime.refresh_facts({primary: (node, cluster)})
         if (found := facts.get_or_none(node, primary)) is None:

@@ -51,7 +51,8 @@ def steps_before_source(steps: Sequence[Step]) -> list[Step]:
 
 def growing_limits(source: Runtime) -> dict[str, int]:
     """Return the limits that the source's inventory raises, with their new values; none without a primary."""
-    config, settings = DynamicConfig(source.context), PrimarySettings(source.context)
+    config = DynamicConfig(source.context)
+    settings = PrimarySettings(source.context)
     facts = source.refresh_facts(dict.fromkeys(source.context.db_names, (*config.facts, *settings.facts)))
     try:
         desired = config.want(facts)
@@ -81,7 +82,8 @@ def raise_limits_step(limits: Mapping[str, int]) -> Step:
     """The standby's own inventory may not raise them: they depend on its hardware, and on its present values."""
 
     def stages(context: Context) -> Sequence[Stage]:
-        config, names = RaisedLimits(context, limits), context.db_names
+        config = RaisedLimits(context, limits)
+        names = context.db_names
         return (
             Stage(StageId.NOT_PAUSED, on_each(names, NotPaused(context)), requirement=True),
             Stage(StageId.CONFIGURATION, (Placed(CLUSTER, config),)),
@@ -96,7 +98,8 @@ def raise_limits_step(limits: Mapping[str, int]) -> Step:
 
 
 def installed_hosts(runtime: Runtime) -> frozenset[str]:
-    fact, names = APPLIED_STATE.fact(runtime.context), runtime.context.host_names
+    fact = APPLIED_STATE.fact(runtime.context)
+    names = runtime.context.host_names
     facts = runtime.refresh_facts(dict.fromkeys(names, (fact,)))
     return frozenset(name for name in names if facts.get_or_none(fact, name))
 

@@ -240,7 +240,8 @@ def find_ownership_problems(context: Context, stock: Mapping[str, HostFootprint]
 def _check_data_ownership(context: Context, belongings: HostFootprint) -> str | None:
     if belongings.data is None:
         return None
-    cluster, major = context.inventory.cluster.name, context.inventory.versions.postgresql
+    cluster = context.inventory.cluster.name
+    major = context.inventory.versions.postgresql
     return check_data_ownership(belongings.data, belongings.owner, cluster, major)
 
 
@@ -491,7 +492,8 @@ def remove_host(runtime: Runtime, footprint: HostFootprint) -> None:
 
 def remove_roles(runtime: Runtime, footprint: HostFootprint, roles: Collection[Role]) -> None:
     """Remove what a host that stays in the cluster had for these roles, except data. Raises `HostError`."""
-    paths, host = host_paths(runtime.context), runtime.hosts[footprint.host]
+    paths = host_paths(runtime.context)
+    host = runtime.hosts[footprint.host]
     gone = [
         name
         for name in footprint.containers
@@ -530,7 +532,8 @@ def _remove_containers(
     keep: Collection[str],
     place: str,
 ) -> None:
-    host, gone = runtime.hosts[place], removed.items.get(place, [])
+    host = runtime.hosts[place]
+    gone = removed.items.get(place, [])
     for name in stock[place].containers:
         if name in keep or f"container {name}" in gone:
             continue
@@ -542,7 +545,8 @@ def _remove_containers(
 
 def _remove_files(runtime: Runtime, name: str, removed: RemovedItems, *, with_data: bool) -> None:
     """Remove the files that kbpg wrote. The ownership record and the consensus data go only with the data."""
-    paths, host = host_paths(runtime.context), runtime.hosts[name]
+    paths = host_paths(runtime.context)
+    host = runtime.hosts[name]
     remove_retired_containers(host)
     if revert_live_restore(runtime.for_place(name), paths.live_restore_state_file):
         removed.record_removed(name, "live-restore in Docker's daemon.json")

@@ -78,7 +78,8 @@ class Endpoint:
         name = credentials.app_user if user == "app" else credentials.superuser
         password = credentials.app_password if user == "app" else credentials.superuser_password
         if role is not None:
-            name, password = role, credentials.roles[role]
+            name = role
+            password = credentials.roles[role]
         if show_password and is_verifier(password):
             raise CredentialsError(
                 f"the password of {name} is unknown: {inventory.credentials_path} has only its verifier",

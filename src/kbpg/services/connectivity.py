@@ -20,9 +20,11 @@ PortState = Literal["open", "refused", "timeout"]
 
 def required_ports(inventory: Inventory, source: Host, target: Host) -> tuple[int, ...]:
     """Return the ports of `target` that `source` must reach; for the host itself, all that any other host must."""
-    ports, own = inventory.ports, source == target
+    ports = inventory.ports
+    own = source == target
     from_db, from_proxy = own or inventory.is_db(source.name), own or inventory.is_proxy(source.name)
-    to_db, to_proxy = inventory.is_db(target.name), inventory.is_proxy(target.name)
+    to_db = inventory.is_db(target.name)
+    to_proxy = inventory.is_proxy(target.name)
     return (
         *([ports.postgresql, ports.patroni] if to_db else []),
         *(
@@ -92,7 +94,8 @@ class BlockedPorts:
 
     def firewall_allow_commands(self, firewall: str) -> list[str]:
         """Return the commands that open these ports."""
-        address, ports = self.source.address, ",".join(map(str, self.ports))
+        address = self.source.address
+        ports = ",".join(map(str, self.ports))
         if firewall == "ufw":
             return [f"ufw allow proto tcp from {address} to any port {ports}"]
         if firewall == "firewalld":

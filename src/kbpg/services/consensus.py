@@ -191,7 +191,8 @@ class Raft(ConsensusStore):
         return AnyEntryFact(self.data_directory, ("*.journal", NEW_CLUSTER_FLAG))
 
     def reset_member(self, host: Writer, when: str) -> str:
-        directory, fact = host_paths(self.context).raft_dir, self.data_fact()
+        directory = host_paths(self.context).raft_dir
+        fact = self.data_fact()
         has_data = fact.parse(host.read([fact])[fact.key])
         aside = raft.move_raft_directory_aside(host, directory, when) if has_data else ""
         host.write(f"{directory}/{NEW_CLUSTER_FLAG}", b"", owner=OWNER, mode=0o600)
@@ -212,7 +213,8 @@ class Raft(ConsensusStore):
         return True
 
     def bridge_settings(self, host: str) -> dict[str, object]:
-        members, password = member_addresses(self.context), self.passwords[0].reveal()
+        members = member_addresses(self.context)
+        password = self.passwords[0].reveal()
         own = members.pop(host)
         return {
             "self_addr": own,
@@ -223,7 +225,8 @@ class Raft(ConsensusStore):
 
 
 class Etcd(ConsensusStore):
-    member_container, own_containers = ETCD, (ETCD,)
+    member_container = ETCD
+    own_containers = (ETCD,)
 
     @property
     def member_port(self) -> int:
@@ -258,7 +261,8 @@ class Etcd(ConsensusStore):
         return etcd.PatroniLoginFact(self.context.inventory.ports.etcd, password).fetch(host)
 
     def bridge_settings(self, host: str) -> dict[str, object]:
-        inventory, password = self.context.inventory, self.passwords[0]
+        inventory = self.context.inventory
+        password = self.passwords[0]
         nearest_first = sorted(inventory.topology.voter_hosts, key=lambda each: each.name != host)
         files = {"ca_certs": CA_FILE, "cert_file": CERTIFICATE, "key_file": KEY}
         return {
@@ -275,7 +279,8 @@ class Etcd(ConsensusStore):
 
 
 class ExternalEtcd(ConsensusStore):
-    views, healthy_phrase = ExternalConsensus, "db hosts can use all etcd endpoints"
+    views = ExternalConsensus
+    healthy_phrase = "db hosts can use all etcd endpoints"
 
     @property
     def member_hosts(self) -> list[str]:
@@ -350,5 +355,6 @@ def member_addresses(context: Context) -> dict[str, str]:
 
 def consensus_state(facts: Facts, context: Context) -> Consensus:
     """Return the views of all members, from facts that were already gathered."""
-    store, fact = consensus_store(context), member_status_fact(context)
+    store = consensus_store(context)
+    fact = member_status_fact(context)
     return store.combine({name: store.read_member(fact, facts, name) for name in context.topology.voters})

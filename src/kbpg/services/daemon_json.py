@@ -76,7 +76,8 @@ def _decode_with_bom(content: bytes) -> tuple[str, str, bytes]:
 
 def _top_level_members(text: str) -> list[_Member]:
     """Return the members of the top-level object. `text` must be valid JSON."""
-    decoder, found = json.JSONDecoder(), []
+    decoder = json.JSONDecoder()
+    found = []
     at = _skip_whitespace(text, text.index("{") + 1)
     while text[at] != "}":
         name, end = decoder.raw_decode(text, at)

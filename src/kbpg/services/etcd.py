@@ -78,7 +78,10 @@ class EtcdClient:
     def __init__(
         self, host: Reader, connection: http.client.HTTPConnection, user: str, password: Secret
     ) -> None:
-        self._host, self._connection, self._user, self._password = host, connection, user, password
+        self._host = host
+        self._connection = connection
+        self._user = user
+        self._password = password
         self.headers: dict[str, str] = {}
 
     def log_in(self) -> None:
@@ -172,7 +175,8 @@ def reaches_peer(host: Reader, timeout: float, peer: str) -> bool:
 
 def parse_status(status: Mapping[str, Any], members: Sequence[EtcdMember]) -> ConsensusMember:
     """Combine a member's status and its member list. etcd does not tell which partners are connected, so none is."""
-    own, leader = status["header"]["member_id"], status.get("leader")
+    own = status["header"]["member_id"]
+    leader = status.get("leader")
     addresses = {each.id: each.address for each in members}
     partners = [each.address for each in members if each.id != own and not each.learner]
     learner = bool(status.get("isLearner"))

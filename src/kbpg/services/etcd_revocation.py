@@ -41,7 +41,8 @@ class Revocations:
 
     def _holders(self, facts: Facts) -> dict[str, str]:
         """Return the db host's address, or `REJECTED`, by serial number. A host counts until etcd has removed it."""
-        context, found = self._context, dict[str, str]()
+        context = self._context
+        found = dict[str, str]()
         for file in (facts.get_or_none(self.record, name) for name in context.topology.voters):
             for serial, address in parse_json_object(file.text if file else None).items():
                 if serial.isdecimal() and found.get(serial) != REJECTED:
@@ -64,7 +65,8 @@ class Revocations:
 
     def crl_content(self, facts: Facts) -> bytes:
         """etcd reads only the serial numbers. The dates and the key are constants, so the result is repeatable."""
-        date, issuer = datetime(2020, 1, 1, tzinfo=UTC), x509.Name.from_rfc4514_string("CN=kbpg")
+        date = datetime(2020, 1, 1, tzinfo=UTC)
+        issuer = x509.Name.from_rfc4514_string("CN=kbpg")
         crl = x509.CertificateRevocationListBuilder().issuer_name(issuer).last_update(date)
         for serial, holder in self._holders(facts).items():
             if holder == REJECTED:

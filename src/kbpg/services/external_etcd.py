@@ -134,7 +134,8 @@ class ExternalConsensus(Consensus):
         endpoints = next(iter(views.values())).endpoints
         missing = tuple(e for e in endpoints if not usable or any(view.endpoints[e] for view in usable))
         isolated = tuple(name for name, view in views.items() if not view.has_quorum)
-        term, count = max(view.term for view in views.values()), len(endpoints)
+        term = max(view.term for view in views.values())
+        count = len(endpoints)
         return ExternalSummary(
             None, bool(usable), term, count, count - len(missing), missing, isolated, self.store
         )
@@ -175,7 +176,8 @@ class ExternalEtcdFact(MemberFact):
 
     @classmethod
     def from_context(cls, context: Context) -> ExternalEtcdFact:
-        settings, password = context.inventory.external_etcd, context.credentials.external.get(ETCD_PASSWORD)
+        settings = context.inventory.external_etcd
+        password = context.credentials.external.get(ETCD_PASSWORD)
         assert settings is not None  # noqa: S101 (an inventory rule, and `with_store`)
         return cls(settings, key_prefix(context.inventory), password or Secret(""), context.etcd_certificates)
 
@@ -213,7 +215,8 @@ class ExternalEtcdFact(MemberFact):
             return response["header"]["cluster_id"], parse_keys(response, self.prefix)
 
     def fetch(self, reader: Reader) -> ExternalEtcdView:
-        timeout, endpoints = TIMEOUT if self.settling is None else DISPLAY_TIMEOUT, self.settings.members
+        timeout = TIMEOUT if self.settling is None else DISPLAY_TIMEOUT
+        endpoints = self.settings.members
         asked = {
             each.address: run_in_background(self._read_keys, reader, each, timeout) for each in endpoints
         }

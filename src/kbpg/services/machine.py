@@ -170,7 +170,8 @@ def _parse_docker_daemon(said: dict[str, str], info: dict[str, Any]) -> DockerDa
     """Identify the daemon from `docker info` or, if that failed, from the client and the running processes."""
     options = [str(option).split(",")[0] for option in info.get("security") or ()]
     security = frozenset(option.removeprefix("name=") for option in options)
-    root, client = str(info.get("root") or ""), said.get("client", "").lower()
+    root = str(info.get("root") or "")
+    client = said.get("client", "").lower()
     kind = "docker"
     if "podman" in client or root.endswith("/containers/storage"):
         kind = "podman"

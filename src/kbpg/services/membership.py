@@ -53,7 +53,9 @@ def membership_facts(context: Context) -> FactsByHost:
 def find_unlisted_hosts(context: Context, facts: Facts) -> list[UnlistedHost]:
     """Return the unlisted hosts, sorted by address, from the results of `membership_facts`."""
     inventory = context.inventory
-    db, proxies, moved = set[str](), set[str](), dict[str, str]()
+    db = set[str]()
+    proxies = set[str]()
+    moved = dict[str, str]()
     voting = set[str]()
     for host in context.hosts:
         found = facts.get_or_none(patroni_config_fact(context), host.name)

@@ -198,7 +198,8 @@ def _format_duration(seconds: int) -> str:
 
 def adjusted_parameters(memory: int, inventory: Inventory) -> dict[str, tuple[Parameter, str]]:
     """Return the inventory's parameters that cannot be used as given, each with its adjusted value and the reason."""
-    own, found = inventory.postgresql.parameters, dict[str, tuple[Parameter, str]]()
+    own = inventory.postgresql.parameters
+    found = dict[str, tuple[Parameter, str]]()
     kept = parse_memory_setting(own.get("wal_keep_size", ""), MB)
     if kept is not None and kept < MIN_WAL_KEEP_SIZE:
         found["wal_keep_size"] = (
@@ -252,7 +253,8 @@ def max_connections(inventory: Inventory, present: int | None = None) -> int:
     """
     if inventory.postgresql.max_connections is not None:
         return inventory.postgresql.max_connections
-    needed, spare = connections_needed(inventory), _spare_connections(inventory)
+    needed = connections_needed(inventory)
+    spare = _spare_connections(inventory)
     # Tolerate twice the allowance, so that dropping a database does not restart PostgreSQL
     if present is not None and needed <= present <= _round_up_connections(needed + 2 * spare):
         return present

@@ -151,7 +151,8 @@ class Consensus:
     @property
     def members_not_in_inventory(self) -> dict[str, list[str]]:
         """Return the members that are not in the inventory, each with the hosts that still count it."""
-        known, found = set(self.members.values()), dict[str, list[str]]()
+        known = set(self.members.values())
+        found = dict[str, list[str]]()
         for name, status in self.responding_members.items():
             for partner in status.partners:
                 if partner not in known:

@@ -260,8 +260,10 @@ class _RaftConnection:
     """One connection: keys are exchanged first, then every message carries the other side's key."""
 
     def __init__(self, stream: socket.socket, cipher: Fernet) -> None:
-        self._stream, self._cipher = stream, cipher
-        self._mine, self._theirs = os.urandom(32), b""
+        self._stream = stream
+        self._cipher = cipher
+        self._mine = os.urandom(32)
+        self._theirs = b""
 
     def request(self, message: list[str]) -> Any:
         self._send(self._mine)

@@ -15,7 +15,8 @@ def manifest_url(image: str) -> str:
     name, _, digest = image.partition("@")
     registry, slash, path = name.partition("/")
     if not (slash and re.search(r"[.:]|^localhost$", registry)):
-        registry, path = _DOCKER_HUB_NAMES[0], name
+        registry = _DOCKER_HUB_NAMES[0]
+        path = name
     repository, _, tag = path.partition(":")
     if registry in _DOCKER_HUB_NAMES:
         registry = _DOCKER_HUB

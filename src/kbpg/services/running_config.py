@@ -128,7 +128,8 @@ def _parse_secrets_file(text: str) -> RunningPatroniConfig:
         raise ValueError("an alias can expand without limit")
     found = yaml.safe_load(text)
     rest = found["restapi"]["authentication"]
-    roles, store = found["postgresql"]["authentication"], found.get("etcd3") or found["raft"]
+    roles = found["postgresql"]["authentication"]
+    store = found.get("etcd3") or found["raft"]
     return _parse_running_config(
         {
             "scope": "",

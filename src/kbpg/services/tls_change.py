@@ -81,7 +81,9 @@ def is_tls_mode_changing(
     Facts that are already in `known` are not read again. While any host is not yet fully configured for the new
     mode, this sets `trust.changing` on every host.
     """
-    mode, fact, found = context.inventory.tls.mode, _tls_mode_fact(context), list[frozenset[str]]()
+    mode = context.inventory.tls.mode
+    fact = _tls_mode_fact(context)
+    found = list[frozenset[str]]()
     gather(hosts, known, tls_mode_facts(context))
     for name in hosts:
         try:

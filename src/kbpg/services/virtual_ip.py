@@ -120,7 +120,8 @@ def _client_query(context: Context) -> ClientQueryFact:
 
 def virtual_ip_queries(context: Context, host: str, *, login: bool = True) -> list[Fact[object]]:
     """Return a host's queries for `foreign_holder` and, with `login`, for `client_errors`."""
-    address, found = context.inventory.cluster.virtual_ip, list[Fact[object]]()
+    address = context.inventory.cluster.virtual_ip
+    found = list[Fact[object]]()
     if address and host in context.proxy_names:
         found.append(OtherHolderFact(address))
     if address and login and host in context.db_names:
@@ -130,7 +131,8 @@ def virtual_ip_queries(context: Context, host: str, *, login: bool = True) -> li
 
 def client_errors(context: Context, facts: Facts) -> dict[str, str]:
     """Return why the application's query to the address fails, by the db host that sent it."""
-    fact, errors = _client_query(context), {}
+    fact = _client_query(context)
+    errors = {}
     for name in (each for each in context.db_names if facts.was_queried(fact, each)):
         try:
             errors[name] = facts.get(fact, name)
@@ -143,7 +145,8 @@ def client_errors(context: Context, facts: Facts) -> dict[str, str]:
 
 def foreign_holder(context: Context, facts: Facts) -> Machine | None:
     """Return the machine that has the address besides the one proxy that is known to have it."""
-    found, fact = holders(context, facts), OtherHolderFact(str(context.inventory.cluster.virtual_ip))
+    found = holders(context, facts)
+    fact = OtherHolderFact(str(context.inventory.cluster.virtual_ip))
     return facts.get_or_none(fact, found[0]) if len(found) == 1 else None
 
 

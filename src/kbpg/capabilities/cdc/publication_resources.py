@@ -94,7 +94,8 @@ class ManagedPublication(PrimaryResource):
         """Change it in one transaction, which fails if the application could no longer update a table."""
         from psycopg.sql import SQL, Identifier, Literal
 
-        name, statements = Identifier(self._publication.name), list["Composed"]()
+        name = Identifier(self._publication.name)
+        statements = list["Composed"]()
         published, desired = self._members(runtime.facts)
         if change.have is ABSENT or "all tables" in change.changed_keys():
             scope = SQL(" FOR ALL TABLES" if self._publication.all_tables else "")

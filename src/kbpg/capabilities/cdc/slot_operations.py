@@ -47,9 +47,11 @@ class ClusterSlots:
 
 def read_slots(runtime: Runtime) -> ClusterSlots:
     """Raises `Refused` without a single primary, and `NotConverged` if it does not respond."""
-    context, primary = runtime.context, find_primary(runtime)
+    context = runtime.context
+    primary = find_primary(runtime)
     port = context.inventory.ports.patroni
-    slots, config = SlotsFact(context.superuser_login()), ConfigFact(port)
+    slots = SlotsFact(context.superuser_login())
+    config = ConfigFact(port)
     keepers = {primary, *context.topology.promotable}  # Patroni keeps no slots on a replica-only node
     names = [name for name in context.db_names if name in runtime.hosts and name in keepers]
     facts = runtime.refresh_facts(dict.fromkeys(names, (slots, config)))
@@ -209,7 +211,8 @@ def require_slots_on_replicas(runtime: Runtime, candidate: str) -> None:
 
     A replica lacks them for a few seconds after it was cloned or rewound. Raises `Refused`.
     """
-    listed, missing = runtime.context.inventory.slot_names, list[str]()
+    listed = runtime.context.inventory.slot_names
+    missing = list[str]()
     if not listed and not runtime.context.sibling:
         return
     for _ in runtime.poll(_settle_timeout(runtime)):

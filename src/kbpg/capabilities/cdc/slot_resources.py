@@ -20,7 +20,8 @@ class _SlotEntries(Resource):
     def __init__(self, context: Context) -> None:
         self._context = context
         port = context.inventory.ports.patroni
-        self._node, self._config = NodeFact(port), ConfigFact(port)
+        self._node = NodeFact(port)
+        self._config = ConfigFact(port)
         self.facts = (self._node, self._config)
 
     def _primary(self, facts: Facts) -> str:
@@ -45,7 +46,8 @@ class StandbySlots(_SlotEntries):
         return {"not recorded": ", ".join(changes) or "none"}
 
     def fix(self, runtime: Runtime, change: Change) -> None:
-        leader, inventory = self._primary(runtime.facts), self._context.inventory
+        leader = self._primary(runtime.facts)
+        inventory = self._context.inventory
         mark_slots_lost(runtime, leader)
         timeout = 2 * inventory.timers.loop_wait + RELOAD_MARGIN
         runtime.wait_for(
@@ -78,7 +80,8 @@ class ManagedSlot(_SlotEntries):
     def plan_notes(self, facts: Facts) -> list[str]:
         if self._is_standby(facts):
             return []
-        entry, slots = self._entry(facts), facts.get_or_none(self._slots, self._primary(facts))
+        entry = self._entry(facts)
+        slots = facts.get_or_none(self._slots, self._primary(facts))
         why = entry and slots and slots.why_lost(entry)
         return (
             [f"slot {self._slot.name} {why}, so its consumer has missed changes: kbpg diagnose"]
@@ -88,7 +91,8 @@ class ManagedSlot(_SlotEntries):
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Create the slot, or take over one of Patroni's at its current position. Raises `KbpgError`."""
-        slot, found = self._slot, read_slots(runtime)
+        slot = self._slot
+        found = read_slots(runtime)
         entry = found.permanent.get(slot.name)
         drop = f"choose another name, or drop it and lose its position: kbpg slots drop {slot.name}"
         if entry and (entry.database, entry.plugin) != (slot.database, slot.plugin):

@@ -265,7 +265,8 @@ def check_and_export_periodically(options: Options) -> int:
 
 def _run_checks_in_subprocess(options: Options) -> None:
     """Run one round in a non-interactive kbpg subprocess, which reports its own errors."""
-    given, environment = options.passwords.given, subprocess_environment()
+    given = options.passwords.given
+    environment = subprocess_environment()
     if given:
         environment[SUDO_PASSWORD_VARIABLE] = given.reveal()
     # In its own process group, so that Ctrl-C reaches only this process

@@ -109,7 +109,8 @@ def _lay_out_panels(panels: Iterable[Mapping[str, Any]]) -> Iterable[Json]:
     for number, wanted in enumerate(panels, 1):
         width, height = wanted.get("width", GRID_COLUMNS // 2), wanted.get("height", 8)
         if left + width > GRID_COLUMNS:
-            left, top = 0, top + height
+            left = 0
+            top = top + height
         yield {
             "id": number,
             "gridPos": {"x": left, "y": top, "w": width, "h": height},

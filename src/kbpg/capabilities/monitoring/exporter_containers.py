@@ -94,7 +94,8 @@ class Exporter:
 
 
 def host_exporters(context: Context, host: Host) -> list[Exporter]:
-    ports, password = context.inventory.ports, context.credentials.roles[METRICS_ROLE].reveal()
+    ports = context.inventory.ports
+    password = context.credentials.roles[METRICS_ROLE].reveal()
     system = Exporter(
         HOST_METRICS,
         "node",
@@ -260,7 +261,8 @@ def metrics_probe(host: Host, exporter: Exporter) -> Probe:
 
 def exporter_removal(context: Context, host: Host) -> RemovedContainers:
     """Return the resource that removes the exporters and their files, but nothing else in the same directory."""
-    paths, names = host_paths(context), exporter_containers(context.inventory, host.name).names
+    paths = host_paths(context)
+    names = exporter_containers(context.inventory, host.name).names
     markers = {name: paths.loaded_config_marker(name) for name in names}
     directories = (paths.textfile_metrics_dir, *map(paths.monitoring_service_dir, names))
     return RemovedContainers("exporters", markers, directories, parent=paths.monitoring_dir)

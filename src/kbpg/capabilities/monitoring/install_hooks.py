@@ -22,7 +22,8 @@ from kbpg.steps.resources.preflight.ports import RequiredPort
 def _metrics_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
     if context.inventory.monitoring is None:
         return ()
-    ports, at = context.inventory.ports, (host.address,)
+    ports = context.inventory.ports
+    at = (host.address,)
     postgresql = RequiredPort(ports.postgresql_metrics, "PostgreSQL metrics", POSTGRESQL_METRICS, at)
     pgbouncer = [
         RequiredPort(

@@ -26,7 +26,8 @@ class Target:
 
 def list_scrape_targets(inventory: Inventory, nodes: Sequence[Host] = ()) -> Iterator[Target]:
     """Yield all targets, grouped by job. During an upgrade, `nodes` are the db hosts that serve clients."""
-    ports, nodes = inventory.ports, nodes or inventory.db
+    ports = inventory.ports
+    nodes = nodes or inventory.db
     processes = pooler_processes(inventory.pgbouncer.processes)
     for job, port, hosts in (
         ("patroni", ports.patroni, nodes),

@@ -110,7 +110,8 @@ def monitoring_server_stages(context: Context) -> Sequence[Stage]:
 def _prometheus_service(context: Context) -> MonitoringService:
     inventory = context.inventory
     assert inventory.monitoring is not None  # noqa: S101 (there is no server without it)
-    port, keep = inventory.ports.prometheus, inventory.monitoring.keep
+    port = inventory.ports.prometheus
+    keep = inventory.monitoring.keep
     size = BASE_DISK_MB + DISK_MB_PER_HOST_DAY * len(inventory.hosts) * keep // DAY
     return MonitoringService(
         PROMETHEUS,
@@ -170,7 +171,8 @@ class _BackgroundReload(LoadedConfiguration):
 
 
 def _service_resources(context: Context, program: MonitoringService) -> list[Resource]:
-    paths, image = host_paths(context), prometheus_image(context)
+    paths = host_paths(context)
+    image = prometheus_image(context)
     directory = paths.monitoring_service_dir(program.container)
     marker = paths.loaded_config_marker(program.container)
     files = [
@@ -252,7 +254,8 @@ class ReadyFact(CallFact[bool]):
 
 
 def _readiness_probe(host: Host, program: MonitoringService) -> Probe:
-    title, fact = f"{program.container} is ready", ReadyFact(program.port)
+    title = f"{program.container} is ready"
+    fact = ReadyFact(program.port)
     return container_probe(host, program.container, title, "ready", fact, READY_DEADLINE)
 
 
@@ -274,7 +277,8 @@ class MonitoringServerRemoved(RemovedContainers):
     """Removes Prometheus, Alertmanager and their data from a host that had them."""
 
     def __init__(self, context: Context) -> None:
-        paths, names = host_paths(context), PROMETHEUS_CONTAINERS.names
+        paths = host_paths(context)
+        names = PROMETHEUS_CONTAINERS.names
         markers = {name: paths.loaded_config_marker(name) for name in names}
         super().__init__(f"container:{PROMETHEUS}", markers, map(paths.monitoring_service_dir, names))
 

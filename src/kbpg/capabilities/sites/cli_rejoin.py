@@ -75,7 +75,8 @@ def discard(ctx: typer.Context) -> None:
         open_session_with_spinner(options, console, "site discard", DISCARD_NEEDS) as session,
     ):
         own = SiteCluster(runtime_for_session(session, console))
-        state, kept = own.read_state(), rejoining.list_kept_data(own.runtime)
+        state = own.read_state()
+        kept = rejoining.list_kept_data(own.runtime)
         if kept and (state.fenced or not (state.writable or state.streaming)):
             raise Refused(
                 f"site {own.name} has no current copy of the data yet", hint=own.command("diagnose")

@@ -26,7 +26,8 @@ def require_rules_at_standby(opening: OpeningSession) -> None:
     inventory = opening.context.inventory
     if not (roles := _new_limited_roles(opening)):
         return
-    peer, apply_both = peer_of(inventory), format_kbpg_command(inventory.path, *APPLY_TO_ALL_SITES)
+    peer = peer_of(inventory)
+    apply_both = format_kbpg_command(inventory.path, *APPLY_TO_ALL_SITES)
     names = [host.name for host in peer.db]
     with open_session(peer_options(opening.options, peer), "site", READ_FOR_DIAGNOSIS, only=names) as session:
         pg_hba = PgHbaFact(f"{host_paths(session.context).pgdata}/pg_hba.conf")

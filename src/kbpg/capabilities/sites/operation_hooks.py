@@ -15,7 +15,8 @@ UNKNOWN = "unknown"
 
 def read_identity(runtime: Runtime) -> SiteIdentity | None:
     """The nodes are asked even without `site:`, which may have been removed from the wrong file."""
-    context, fact = runtime.context, site_fact(runtime.context)
+    context = runtime.context
+    fact = site_fact(runtime.context)
     facts = runtime.refresh_facts({name: (fact,) for name in context.db_names if name in runtime.hosts})
     reports = [report for name in context.db_names if (report := facts.get_or_none(fact, name))]
     return identify(context.inventory, reports)

@@ -48,7 +48,8 @@ def needs_clone(own: SiteCluster) -> bool:
 
 def check_source(own: SiteCluster, source: SiteCluster) -> str:
     """Return its primary. Raises `Refused` unless that accepts writes, and belongs to this cluster."""
-    theirs, ours = source.read_state(), own.read_state()
+    theirs = source.read_state()
+    ours = own.read_state()
     if not theirs.writable or theirs.role != SiteRole.SOURCE:
         raise Refused(
             f"site {source.name} has no primary, so site {own.name} may have the best remaining data",
@@ -63,7 +64,8 @@ def check_source(own: SiteCluster, source: SiteCluster) -> str:
 
 def rejoin(own: SiteCluster, source: SiteCluster, *, may_clone: bool) -> str:
     """Return the standby leader. Repeating it after an interruption or a success is safe."""
-    runtime, primary = own.runtime, check_source(own, source)
+    runtime = own.runtime
+    primary = check_source(own, source)
     progress = Progress(runtime.say)
     if may_clone and needs_clone(own):
         first = _first_promotable(own)
@@ -139,7 +141,9 @@ def _update_passwords(runtime: Runtime) -> None:
 
 
 def _move_data_aside(runtime: Runtime, name: str, stamp: str, tablespaces: list[str]) -> None:
-    inventory, host, path = runtime.context.inventory, runtime.hosts[name], host_paths(runtime.context).pgdata
+    inventory = runtime.context.inventory
+    host = runtime.hosts[name]
+    path = host_paths(runtime.context).pgdata
     if not (
         runtime.wait_for(site_fact(runtime.context), name, TIMEOUT, lambda report: report.rejoining == stamp)
         and runtime.wait_for(
@@ -163,7 +167,8 @@ def list_kept_data(runtime: Runtime) -> dict[str, list[str]]:
     """Return the kept data directories by host, each after its kept tablespaces."""
     kept = {}
     for name in runtime.context.db_names_within_limit:
-        host, mount = runtime.hosts[name], host_paths(runtime.context).data_mount
+        host = runtime.hosts[name]
+        mount = host_paths(runtime.context).data_mount
         found = host.run(
             ["find", f"{mount}/", "-maxdepth", "1", "-name", f"pgdata{DIVERGED_SUFFIX}*", "-print0"]
         )

@@ -86,12 +86,14 @@ def await_end_of_replay(own: SiteCluster) -> Replayed:
     has_archive = own.runtime.context.inventory.backup is not None
     if has_archive:
         own.runtime.say("reading the remaining WAL from the archive")
-    last, changed = Replayed(), time.monotonic()
+    last = Replayed()
+    changed = time.monotonic()
     meter = Meter(f"{leader} is replaying its remaining WAL", own.runtime.say)
     for _ in own.runtime.poll(REPLAY_TIMEOUT, each=[leader]):
         found = read_replayed(own, leader)
         if found.lsn and found.lsn != last.lsn:
-            last, changed = found, time.monotonic()
+            last = found
+            changed = time.monotonic()
             if found.backlog:
                 meter.update(found.backlog)
         elif time.monotonic() - changed > QUIET_SECONDS:

@@ -39,7 +39,8 @@ def _switch_sites_and_back(soak: Soak, random: Random) -> str:
 def _promote_and_return(soak: Soak, random: Random) -> str:
     """The source shuts down cleanly, so that the standby has every row of the ledger."""
     ground = soak.ground
-    inventory, peer = ground.context.inventory, peer_of(ground.context.inventory)
+    inventory = ground.context.inventory
+    peer = peer_of(ground.context.inventory)
 
     def on_db_hosts(*argv: str) -> None:
         def run(name: str) -> None:

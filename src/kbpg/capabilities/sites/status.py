@@ -38,10 +38,12 @@ def _describe_lag(report: SiteReport) -> str:
 
 
 def _problems(context: Context, facts: Facts) -> Iterable[Problem]:
-    settings, report = context.inventory.site, site_report(context, facts)
+    settings = context.inventory.site
+    report = site_report(context, facts)
     if not (settings and report) or _is_outdated(context):
         return
-    peer, lag = site_name(peer_of(context.inventory)), _describe_lag(report)
+    peer = site_name(peer_of(context.inventory))
+    lag = _describe_lag(report)
     standby = settings.name if report.standby else peer
     if report.fenced:
         why = "kbpg site rejoin has not finished" if report.rejoining else f"site {peer} was promoted"

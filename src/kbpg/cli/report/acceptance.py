@@ -41,7 +41,8 @@ if TYPE_CHECKING:
 
 def build_topology(subject: AcceptanceSubject) -> dict[str, Any]:
     """Return the snapshot's primary, its nodes (role, state, timeline, lag in bytes) and its proxies."""
-    inventory, snapshot = subject.context.inventory, subject.snapshot
+    inventory = subject.context.inventory
+    snapshot = subject.snapshot
     balancer, ports = inventory.client_address, inventory.ports
     state = snapshot.health.state
     return {
@@ -73,7 +74,8 @@ def _build_node_entry(member: MemberStatus, sync_state: str | None) -> dict[str,
 
 
 def _build_proxy_entry(subject: AcceptanceSubject, host: Host) -> dict[str, Any]:
-    snapshot, name = subject.snapshot, host.name
+    snapshot = subject.snapshot
+    name = host.name
     lost = snapshot.unreachable.get(name)
     direct, no_route = subject.get_fact_or_error(snapshot.ask.views.primary, name)
     pooled, no_pool = subject.get_fact_or_error(snapshot.ask.views.pooled, name)
@@ -165,8 +167,11 @@ def _list_connection_strings(subject: AcceptanceSubject) -> list[Document]:
 
 def _list_component_versions(subject: AcceptanceSubject) -> list[Document]:
     """Return each component's version by host, and the version in the inventory ("" if it sets none)."""
-    ask, context = subject.snapshot.ask, subject.context
-    wanted, db, proxies = context.inventory.versions, context.db_names, context.proxy_names
+    ask = subject.snapshot.ask
+    context = subject.context
+    wanted = context.inventory.versions
+    db = context.db_names
+    proxies = context.proxy_names
     hosts = [*db, *proxies]
 
     def build_version_entry(
@@ -338,7 +343,8 @@ def _template_variables(document: Document) -> dict[str, Any]:
 
 
 def summarize_results(document: Document) -> str:
-    counts, total = document["counts"], len(document["checks"])
+    counts = document["counts"]
+    total = len(document["checks"])
     if document["passed"]:
         return f"all {total} checks passed"
     parts = [f"{counts[name]} {name}" for name in ("failed", "skipped", "passed") if counts[name]]
@@ -376,9 +382,11 @@ def size(value: int | None) -> str:
     """Format a size in bytes; a dash if unknown."""
     if value is None:
         return "–"
-    number, units = float(value), ["B", "kB", "MB", "GB", "TB"]
+    number = float(value)
+    units = ["B", "kB", "MB", "GB", "TB"]
     while number >= 1000 and len(units) > 1:
-        number, units = number / 1000, units[1:]
+        number = number / 1000
+        units = units[1:]
     return f"{number:.0f} {units[0]}" if units[0] == "B" else f"{number:.1f} {units[0]}"
 
 

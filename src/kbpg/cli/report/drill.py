@@ -95,7 +95,8 @@ class DrillRuns:
         goals = [run["goal"] for run in self.runs if run["goal"] and run["goal"]["rto"] is not None]
         if not goals:
             return NO_VALUE, ""
-        met, judged = sum(bool(each["met"]) for each in goals), [g for g in goals if g["met"] is not None]
+        met = sum(bool(each["met"]) for each in goals)
+        judged = [g for g in goals if g["met"] is not None]
         text = f"≤ {goals[0]['rto']:g} s"
         if not judged:
             return text, ""

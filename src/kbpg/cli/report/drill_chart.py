@@ -98,7 +98,8 @@ def _search_label_placement(
 
 
 def _labels_overlap(one: Label, other: Label) -> bool:
-    (low, high), (begin, end) = one.x_extent, other.x_extent
+    (low, high) = one.x_extent
+    (begin, end) = other.x_extent
     if one.row == other.row:
         return low < end + LABEL_GAP and begin < high + LABEL_GAP
     upper, (begin, end) = (one, other.x_extent) if one.row < other.row else (other, one.x_extent)
@@ -184,7 +185,8 @@ def find_outage_span(fine: Sequence[TimeBin], since: float, waited: float | None
     gap = longest_gap(fine, since)
     if gap is None or not any(each.acknowledged for each in fine):
         return None
-    begin, end = max(gap[0], since), gap[1]
+    begin = max(gap[0], since)
+    end = gap[1]
     if waited is None:
         return (begin, end) if end >= fine[-1].end else None
     if abs(waited - (gap[1] - gap[0])) > max(2.5 * (fine[0].end - fine[0].begin), 0.1 * waited):
@@ -420,7 +422,8 @@ def format_event_time(drill: dict[str, Any], at: float) -> str:
 def label_events(drill: dict[str, Any]) -> list[dict[str, Any]]:
     """Return the events with a formatted time (`when`) and label (`what`); multiple faults are numbered."""
     several = sum(event["kind"] == "fault" for event in drill["events"]) > 1
-    found, faults = [], 0
+    found = []
+    faults = 0
     for event in drill["events"]:
         faults += event["kind"] == "fault"
         what = f"fault {faults}" if several and event["kind"] == "fault" else event_label(event["kind"])
@@ -470,8 +473,10 @@ OUTAGE_CHAR_WIDTH, PREDICTION_CHAR_WIDTH = 7.8, 6.4
 
 def draw_outage(panel: Panel, drill: dict[str, Any], fine: tuple[TimeBin, ...]) -> None:
     """Shade the time without writes, and label it with its length: inside, or beside it if it is too narrow."""
-    figures, axis = drill["figures"]["pooled"], panel.axis
-    longest, since = figures["rto"], drill["fault_at"] or fine[0].begin
+    figures = drill["figures"]["pooled"]
+    axis = panel.axis
+    longest = figures["rto"]
+    since = drill["fault_at"] or fine[0].begin
     span = find_outage_span(fine, since, longest)
     everybody = span is not None
     if figures.get("rto_at") is not None and longest is not None:
@@ -499,9 +504,12 @@ def has_prediction_or_goal(drill: dict[str, Any]) -> bool:
 
 def draw_prediction_and_goal(panel: Panel, drill: dict[str, Any], beside: bool) -> list[tuple[str, str]]:
     """Draw the predicted recovery time and the RTO goal. Their label is drawn if `beside`, otherwise returned."""
-    axis, zero = panel.axis, drill["fault_at"] or 0.0
+    axis = panel.axis
+    zero = drill["fault_at"] or 0.0
     predicted, goal = drill["predicted"] or {}, drill["goal"] or {}
-    low, high, limit = predicted.get("low"), predicted.get("high"), goal.get("rto")
+    low = predicted.get("low")
+    high = predicted.get("high")
+    limit = goal.get("rto")
     words, places = [], []
     if high is not None:
         begin, end = axis.x_for_time(zero + (low or 0.0)), axis.x_for_time(zero + high)
@@ -521,7 +529,9 @@ def draw_prediction_and_goal(panel: Panel, drill: dict[str, Any], beside: bool) 
 
 def _draw_text_beside_span(panel: Panel, text: str, begin: float, end: float) -> None:
     """Place text in the first position that fits: right of the span, left of it, or at the end of the panel."""
-    axis, width, y = panel.axis, len(text) * PREDICTION_CHAR_WIDTH, panel.top + 10
+    axis = panel.axis
+    width = len(text) * PREDICTION_CHAR_WIDTH
+    y = panel.top + 10
     if end + width + 8 < axis.right:
         panel.texts.append(Text(end + 8, y, text, "small note"))
     else:
@@ -646,7 +656,8 @@ def _draw_connection_panel(
     """Draw a connection path's throughput and failures, and on the main panel the outage."""
     figures = drill["figures"][name]
     broke = figures["errors"]
-    main, longest = name == "pooled", figures["rto"]
+    main = name == "pooled"
+    longest = figures["rto"]
     said = (
         "wait unknown"
         if longest is None

@@ -99,7 +99,8 @@ def _node_to_topology_entry(member: MemberStatus, leader: MemberStatus | None) -
     elif problem is None and member.is_primary and member.read_only:
         state, problem = "read-only", "PostgreSQL is still read-only"
     elif problem is None and leader and not member.is_primary and not member.is_following:
-        state, problem = f"{state}, not streaming", "not streaming from the primary"
+        state = f"{state}, not streaming"
+        problem = "not streaming from the primary"
     return {
         "name": member.name,
         "address": member.address,

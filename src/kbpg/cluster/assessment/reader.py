@@ -46,7 +46,10 @@ class StateReader:
     def __init__(
         self, context: Context, facts: Facts, ask: AssessmentQueries, lost: Mapping[str, str]
     ) -> None:
-        self._context, self._facts, self._ask, self._lost = context, facts, ask, lost
+        self._context = context
+        self._facts = facts
+        self._ask = ask
+        self._lost = lost
         names = context.db_names
         self._nodes = self._values(ask.node, names)
         self._postgres = self._values(ask.postgres, names)
@@ -60,7 +63,9 @@ class StateReader:
         self._sync_states = {name: each.sync_state for name, each in streaming.items()}
 
     def read(self) -> ClusterState:
-        inventory, leader, store = self._context.inventory, self._leader or self._reported, self._read_store()
+        inventory = self._context.inventory
+        leader = self._leader or self._reported
+        store = self._read_store()
         # If nothing responds on the db hosts, the store may well have a quorum
         known = store.responding_members or (store.seen and self._nodes)
         return ClusterState(
@@ -143,7 +148,8 @@ class StateReader:
         return "no node claims to be the primary" if self._nodes else "Patroni is not responding on any host"
 
     def _read_member(self, host: Host) -> MemberStatus:
-        name, address = host.name, str(host.address)
+        name = host.name
+        address = str(host.address)
         role = "leader" if name == self._reported else "unknown"
         if name in self._lost:
             return MemberStatus(name, address, role, "unreachable", problem=self._lost[name])
@@ -236,10 +242,13 @@ class StateReader:
     # --- Proxies ---
 
     def _read_proxy(self, host: Host) -> ProxyStatus:
-        name, address, ask = host.name, str(host.address), self._ask
+        name = host.name
+        address = str(host.address)
+        ask = self._ask
         if name in self._lost:
             return ProxyStatus(name, address, None, None, problem=self._lost[name])
-        servers, console = self._servers.get(name), self._consoles.get(name)
+        servers = self._servers.get(name)
+        console = self._consoles.get(name)
         return ProxyStatus(
             name,
             address,
@@ -263,7 +272,8 @@ class StateReader:
         if not (address := context.inventory.cluster.virtual_ip) or not self._ask.addresses:
             return None
         unchecked = tuple(name for name in context.proxy_names if self._error(self._ask.addresses, name))
-        found, other = tuple(holders(context, self._facts)), foreign_holder(context, self._facts)
+        found = tuple(holders(context, self._facts))
+        other = foreign_holder(context, self._facts)
         errors = (
             f"from {name}: {why}"
             for name, why in client_errors(context, self._facts).items()

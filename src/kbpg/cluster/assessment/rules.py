@@ -201,7 +201,8 @@ other one stopped meanwhile, commits would wait for no replica, or for the one t
 
 
 def _replica_problems(member: MemberStatus, state: ClusterState) -> Iterable[Problem]:
-    name, leader = member.name, state.primary_member
+    name = member.name
+    leader = state.primary_member
     limit = state.max_lag if state.max_failover_lag is None else min(state.max_lag, state.max_failover_lag)
     seconds = min(MAX_REPLAY_LAG_SECONDS, state.max_delay or MAX_REPLAY_LAG_SECONDS)
     if member.replay_paused:
@@ -313,7 +314,9 @@ STORE_ALARM = ProblemKind(("etcd-alarm",))
 
 
 def _quorum_problems(state: ClusterState) -> Iterable[Problem]:
-    summary, store, title = state.consensus, state.store, state.store.title
+    summary = state.consensus
+    store = state.store
+    title = state.store.title
     down = {member.name for member in state.members if member.problem}
     views = store.responding_members.values()
     if summary and not summary.quorum:
@@ -355,7 +358,8 @@ def _membership_problems(state: ClusterState) -> Iterable[Problem]:
         if view.endpoints:  # only a client
             continue
         for address in view.disconnected_partners:
-            peer, title = hosts.get(address, address), f"{name} cannot reach {store.title} member {address}"
+            peer = hosts.get(address, address)
+            title = f"{name} cannot reach {store.title} member {address}"
             if address in remedies:
                 title += f", which is not in the inventory ({remedies[address]})"
             implied = address in remedies or name in reported or peer in reported
@@ -391,7 +395,9 @@ VIRTUAL_IP_UNUSABLE = ProblemKind(
 
 
 def _haproxy_problems(proxy: ProxyStatus, state: ClusterState) -> Iterable[Problem]:
-    name, routes, subject = proxy.name, proxy.routes_to, f"HAProxy on {proxy.name}"
+    name = proxy.name
+    routes = proxy.routes_to
+    subject = f"HAProxy on {proxy.name}"
     if proxy.haproxy is False:
         yield Problem(HAPROXY_UNRESPONSIVE, name, f"{subject} is down", _PORT_REFUSES)
     elif proxy.haproxy_problem or proxy.haproxy is None:
@@ -418,7 +424,8 @@ def _read_routing_problems(proxy: ProxyStatus, state: ClusterState) -> Iterable[
 
 
 def _pgbouncer_problems(proxy: ProxyStatus) -> Iterable[Problem]:
-    name, subject = proxy.name, f"PgBouncer on {proxy.name}"
+    name = proxy.name
+    subject = f"PgBouncer on {proxy.name}"
     if proxy.pgbouncer is False:
         yield Problem(PGBOUNCER_UNRESPONSIVE, name, f"{subject} is down", _PORT_REFUSES)
     elif proxy.pgbouncer_problem or proxy.pgbouncer is None:

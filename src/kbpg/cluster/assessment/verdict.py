@@ -85,7 +85,8 @@ class Assessment:
     def summary(self) -> str:
         """Return the headline: the primary, the number of streaming replicas, and the RPO."""
         state = self.state
-        leader, replicas = state.primary_member, [member for member in state.members if not member.is_primary]
+        leader = state.primary_member
+        replicas = [member for member in state.members if not member.is_primary]
         if self.verdict is ClusterVerdict.UNKNOWN:
             answered = any(member.role == "replica" for member in replicas)
             return "none of the responding nodes is the primary" if answered else str(state.problem)

@@ -165,7 +165,8 @@ def _scrypt(value: str, salt: str) -> str:
 
 def read_copies(context: Context, facts: Facts) -> dict[str, AppliedRecord | None]:
     """Return this cluster's record by host; None where it is damaged. Raises `Refused` for a newer format."""
-    found, parsed = {}, dict[str, AppliedRecord | None]()
+    found = {}
+    parsed = dict[str, AppliedRecord | None]()
     for host in context.inventory.hosts:
         if file := facts.get_or_none(APPLIED_STATE.fact(context), host.name):
             if file.digest not in parsed:

@@ -230,7 +230,8 @@ class Records:
 
         `whole`: it applies all steps to all hosts. `passwords`: if it succeeds, the context's secrets are in effect.
         """
-        before, seen = list(self.record.revisions), self.checkout.last_seen()
+        before = list(self.record.revisions)
+        seen = self.checkout.last_seen()
 
         def withdraw() -> None:
             self.record.revisions = before
@@ -328,7 +329,8 @@ class Records:
 
     def _set_revision(self, inventory: Inventory, snapshot: Snapshot, result: Result) -> None:
         """Add a revision, or update the last one if it has the same settings."""
-        revisions, peer = self.record.revisions, self._peer_files(inventory)
+        revisions = self.record.revisions
+        peer = self._peer_files(inventory)
         own = SiteFiles(text=snapshot.text, shared_text=snapshot.shared_text)
         if revisions and revisions[-1].settings == snapshot.settings:
             best = min(result, revisions[-1].result, key=("applied", "partial", "failed", "unfinished").index)
@@ -361,7 +363,8 @@ class Records:
         if self.record.model_dump() != self._stored:
             self.record.advance_serial()
             self._stored = self.record.model_dump()
-        scope, serial = self._context.scope, self.record.serial
+        scope = self._context.scope
+        serial = self.record.serial
         behind = {
             name: host
             for name, host in self._opening.hosts.items()

@@ -74,7 +74,8 @@ def _has_another_ca(context: Context, facts: Facts) -> bool:
         context.inventory.user_certificates_path or "ca.key" in context.pki.fresh
     ):  # step 00 reports a lost key
         return False
-    installed, own = dict[str, str](), _subjects_by_key(context.pki.ca + context.pki.former_ca)
+    installed = dict[str, str]()
+    own = _subjects_by_key(context.pki.ca + context.pki.former_ca)
     for name in context.db_names:
         if file := facts.get_or_none(installed_ca_fact(context), name):
             installed |= _subjects_by_key((file.text or "").encode())
@@ -151,12 +152,15 @@ class Revert:
 
 def find_reverts(record: AppliedRecord, settings: Settings, checkout: Checkout) -> list[Revert]:
     """Return the changes from elsewhere that applying `settings` would undo."""
-    revisions, marker, found = record.revisions, checkout.last_seen(), []
+    revisions = record.revisions
+    marker = checkout.last_seen()
+    found = []
     seen = next((each.number for each in revisions if each.id == marker), 0)
     working = next((each for each in reversed(revisions) if each.result in ("applied", "partial")), None)
     history, is_behind = cache(lambda: _committed_settings(record, checkout)), cache(checkout.is_behind)
     for key in changed_keys(revisions[-1].settings, settings) if revisions else ():
-        value, recorded = settings.get(key), [each.settings.get(key) for each in revisions]
+        value = settings.get(key)
+        recorded = [each.settings.get(key) for each in revisions]
         source = revisions[
             max((at + 1 for at, each in enumerate(recorded) if each != recorded[-1]), default=0)
         ]

@@ -105,12 +105,16 @@ def snapshot_of_contents(own: bytes, shared: bytes | None, fingerprint: Callable
 
 
 def _snapshot_of_file(text: str, fingerprint: Callable[[str], str]) -> Snapshot:
-    root, hidden, parts, position = parse_yaml(text)[0], dict[tuple[Loc, str], str](), [], 0
+    root = parse_yaml(text)[0]
+    hidden = dict[tuple[Loc, str], str]()
+    parts = []
+    position = 0
     for loc, node, secret in _leaves(root, ()):
         last = node
         while last.children and text[last.start] not in "[{":  # a block ends with its last value
             last = list(last.children.values())[-1]
-        start, end = node.key if secret else node.start, len(text[: last.end].rstrip())
+        start = node.key if secret else node.start
+        end = len(text[: last.end].rstrip())
         parts.append(COMMENT.sub(_redact_comment, text[position:start]))
         position = max(start, end)
         if secret:
@@ -121,7 +125,8 @@ def _snapshot_of_file(text: str, fingerprint: Callable[[str], str]) -> Snapshot:
             hidden[key_names(loc), placeholder] = (
                 node.raw if node.raw and not isinstance(node.value, str) else value
             )
-            node.value, node.children = placeholder, {}
+            node.value = placeholder
+            node.children = {}
             parts.append(f"{loc[-1]}: {placeholder}")
         else:
             parts.append(text[start:position])

@@ -118,7 +118,8 @@ def complete_pki(
 def _pki_without_ca_key(
     stored: StoredCertificates, purposes: Mapping[str, CertificateRequirements], now: datetime, *, dates: bool
 ) -> Pki:
-    work, good = _PkiBuilder(stored, now), set[str]()
+    work = _PkiBuilder(stored, now)
+    good = set[str]()
     trusted = work.load_certificates(CA)
     for name, purpose in purposes.items():
         _, certificate = work.load_key_and_certificate(name)
@@ -158,13 +159,15 @@ class _PkiBuilder:
     """Parses the stored files, issues what is missing, and collects errors."""
 
     def __init__(self, stored: StoredCertificates, now: datetime) -> None:
-        self.stored, self._now = stored, now
+        self.stored = stored
+        self._now = now
         self.problems: list[str] = []
         self.fresh: set[str] = set()
 
     def load_or_create_ca(self, cluster: str) -> _CertificateAuthority | None:
         """Return the CA, creating one if there is none; None if its files are unusable."""
-        certificate_name, key_name = certificate_file_name(CA), key_file_name(CA)
+        certificate_name = certificate_file_name(CA)
+        key_name = key_file_name(CA)
         key, certificate = self.load_key_and_certificate(CA)
         files = self.stored.files
         if key is None and key_name not in files:

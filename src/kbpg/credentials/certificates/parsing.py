@@ -77,7 +77,8 @@ def sort_chain(found: list[x509.Certificate], key: PrivateKey) -> list[x509.Cert
     own = next((each for each in found if key_matches_certificate(key, each)), None)
     if own is None or (own == found[0] and all(is_issued_by(*pair) for pair in pairwise(found))):
         return found
-    chain, rest = [own], [each for each in found if each != own]
+    chain = [own]
+    rest = [each for each in found if each != own]
     while issuer := next((each for each in rest if is_issued_by(chain[-1], each)), None):
         chain.append(issuer)
         rest.remove(issuer)

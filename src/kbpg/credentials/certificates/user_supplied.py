@@ -119,7 +119,8 @@ class _UserCertificateReader:
     """Reads the user's certificates from one directory and collects errors."""
 
     def __init__(self, directory: Path, now: datetime | None, *, lenient: bool) -> None:
-        self._directory, self._now = directory, now
+        self._directory = directory
+        self._now = now
         self.problems: list[str] = []
         self.exposed: dict[Path, int] | None = {} if lenient else None
         self.authority = b""
@@ -141,7 +142,8 @@ class _UserCertificateReader:
     ) -> LeafCertificate | None:
         """Read and validate one certificate and its key; None if either cannot be read."""
         file = certificate_file_name(name)
-        chain, key = self._read_certificates(file), self._read_key(key_file_name(name))
+        chain = self._read_certificates(file)
+        key = self._read_key(key_file_name(name))
         if not chain or key is None:
             return None
         text, parsed = key

@@ -38,7 +38,8 @@ def add_standby_site(directory: Path, report: lab.Report) -> tuple[Path, Path]:
 
 def write_inventories(source: Inventory, hosts: HostNames, addresses: dict[str, str]) -> None:
     """Write the standby's inventory, and add `site:` to the source's."""
-    second, settings = source.directory / lab.STANDBY_INVENTORY, _standby_settings(source, hosts, addresses)
+    second = source.directory / lab.STANDBY_INVENTORY
+    settings = _standby_settings(source, hosts, addresses)
     second.parent.mkdir(exist_ok=True)
     lab.write_file_atomically(second, yaml.safe_dump(settings, sort_keys=False), mode=0o644)
     text = f"{source.path.read_text().rstrip()}\nsite:\n  name: first\n  peer: {lab.STANDBY_INVENTORY}\n"

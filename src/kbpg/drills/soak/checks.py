@@ -60,7 +60,8 @@ def check_passwords(soak: Soak, restored_to: float) -> None:
     """Check that the current passwords work, and that those revoked since `restored_to` do not."""
     context = soak.ground.context
     former = next((old for at, old in soak.revoked if at >= restored_to), context.credentials)
-    current, revoked = context.credentials.values(), former.values()
+    current = context.credentials.values()
+    revoked = former.values()
     names = [
         name for kind, name in ROTATABLE_PASSWORDS.items() if kind == "app" or current[name] != revoked[name]
     ]

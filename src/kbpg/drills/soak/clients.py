@@ -52,7 +52,8 @@ class Clients(Workload):
 
         Its `at` and `timeline` are the server's current time and timeline. Raises `NotConverged`.
         """
-        since, done = time.monotonic(), dict[Client, Attempt]()
+        since = time.monotonic()
+        done = dict[Client, Attempt]()
         for _ in Poll(WRITE_TIMEOUT, PAUSE / 4):
             last = {client: client.attempts[-1] for client in self.clients if client.attempts}
             for client, attempt in last.items():

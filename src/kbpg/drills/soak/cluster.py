@@ -40,7 +40,8 @@ def query(
     ground: DrillCluster, statement: SQL | Composed, database: str = DRILL_DATABASE
 ) -> list[tuple[Any, ...]]:
     """Run a statement on the primary as the superuser, and return its rows. Raises `KbpgError`."""
-    primary, login = ground.current_primary(), ground.context.superuser_login(database)
+    primary = ground.current_primary()
+    login = ground.context.superuser_login(database)
     try:
         with sql.connect(ground.links.connected_hosts[primary], login, catalog=True) as connection:
             cursor = connection.execute(statement)

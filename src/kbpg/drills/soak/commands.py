@@ -43,7 +43,8 @@ class Commands:
         Raises `Refused` if it exits with code 1, an ordinary error message and no result, otherwise `KbpgError`.
         """
         code, output, errors = self._execute(words)
-        command, lines = shlex.join(("kbpg", *words)), errors.splitlines()
+        command = shlex.join(("kbpg", *words))
+        lines = errors.splitlines()
         if code == Exit.OK:
             for line in lines:
                 self._log(line)

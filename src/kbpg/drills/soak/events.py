@@ -40,7 +40,8 @@ def _crash_primary(soak: Soak, random: Random) -> str:
 
 
 def _stall_primary(soak: Soak, random: Random) -> str:
-    ground, primary = soak.ground, soak.ground.current_primary()
+    ground = soak.ground
+    primary = soak.ground.current_primary()
     stalls.freeze_primary(ground, primary)
     try:
         if by_operator := random.random() < 0.5 or not ground.context.inventory.timers.stall_timeout:

@@ -57,7 +57,8 @@ class Faults:
 
     def power_on(self) -> None:
         """Start the hosts that are off and wait for SSH. An outage continues."""
-        ground, names = self._ground, list(self._power_guards)
+        ground = self._ground
+        names = list(self._power_guards)
         if not names:
             return
         host_faults.power_on_hosts(ground.context, ground.controller, *names)

@@ -34,7 +34,8 @@ def shrink_and_grow(soak: Soak, random: Random) -> str:
 
 def add_and_remove_access_rule(soak: Soak, random: Random) -> str:
     inventory = soak.ground.context.inventory
-    name, access = inventory.cluster.app_user, {"databases": [*inventory.database_names, "postgres"]}
+    name = inventory.cluster.app_user
+    access = {"databases": [*inventory.database_names, "postgres"]}
 
     def restrict(settings: Any) -> object:
         roles = {role["name"]: role for role in settings.get("roles") or ()}

@@ -45,7 +45,8 @@ def commits_of(attempts: Iterable[Attempt]) -> Iterator[Commit]:
     for attempt in attempts:
         rows = [(attempt.client, n) for n in attempt.row_numbers]
         if attempt.outcome is AttemptOutcome.ACKNOWLEDGED:
-            previous, latest = attempt.at, attempt.at + (attempt.ended - attempt.begun)
+            previous = attempt.at
+            latest = attempt.at + (attempt.ended - attempt.begun)
             yield from (Commit(row, attempt.at, latest, attempt.timeline) for row in rows)
         elif attempt.outcome is AttemptOutcome.UNKNOWN:
             yield from (Commit(row, previous) for row in rows)
@@ -104,12 +105,14 @@ class Ledger:
         for cutover in cutovers:
             split = _first_commit_index_after(cutover, rest)
             self._branches.append(Branch(origin, rest[:split]))
-            origin, rest = inf if cutover.target is None else cutover.target, rest[split:]
+            origin = inf if cutover.target is None else cutover.target
+            rest = rest[split:]
         self._branches.append(Branch(origin, rest))
 
     def expected_rows(self, at: float) -> tuple[set[Row], set[Row]]:
         """Return the rows that must exist at a point in time, and all that may. `inf` is the latest data."""
-        required, allowed = set[Row](), {each.row for each in self._unknown if each.earliest <= at}
+        required = set[Row]()
+        allowed = {each.row for each in self._unknown if each.earliest <= at}
         index = self._branch_index_at(at)
         while at > -inf:
             branch = self._branches[index]

@@ -66,8 +66,12 @@ class Runner:
     """One soak test. `state` is the directory of drill.json; `report` receives each record when it is complete."""
 
     def __init__(self, soak: Soak, plan: Plan, state: Path, report: Callable[[Record], None]) -> None:
-        self._soak, self._plan, self._state, self._report = soak, plan, state, report
-        self._result, self._began = Result(), time.monotonic()
+        self._soak = soak
+        self._plan = plan
+        self._state = state
+        self._report = report
+        self._result = Result()
+        self._began = time.monotonic()
 
     def run(self) -> Result:
         """Run until the first failure, which keeps the data. Raises `KbpgError` if the cluster is not suitable."""
@@ -139,7 +143,8 @@ class Runner:
         record.outcome = "refused" if refused else "ok"
 
     def _run_final_checks(self) -> None:
-        soak, began = self._soak, self._elapsed()
+        soak = self._soak
+        began = self._elapsed()
         soak.faults.clear()
         cluster.await_healthy(soak.ground)
         checks.check_live_rows(soak)

@@ -26,7 +26,10 @@ class Soak:
         kbpg: Callable[..., Any],
         read_context: Callable[[], Context],
     ) -> None:
-        self.ground, self.faults, self.kbpg, self._read_context = ground, faults, kbpg, read_context
+        self.ground = ground
+        self.faults = faults
+        self.kbpg = kbpg
+        self._read_context = read_context
         self.clients = Clients(lambda: self.ground.context)
         self.start = 0.0
         """The earliest recovery target. Like all times here, by the server's clock."""

@@ -14,7 +14,9 @@ _ERASE = f'docker kill {PATRONI} {ETCD}; rm -rf "$1"/* "$2"/data'
 def lose_store(soak: Soak, random: Random) -> str:
     """The replica that is behind starts first."""
     ground = soak.ground
-    paths, names, primary = host_paths(ground.context), ground.context.db_names, ground.current_primary()
+    paths = host_paths(ground.context)
+    names = ground.context.db_names
+    primary = ground.current_primary()
     behind = random.choice([name for name in names if name != primary])
     ground.links.call_on_host(behind, lambda host: host.run(["docker", "kill", PATRONI]))
     soak.clients.await_commits()

@@ -56,7 +56,10 @@ class Repeater:
     def __init__(
         self, job: Job, route: Route, clock: Callable[[], float], report: Callable[[str], None]
     ) -> None:
-        self._job, self._route, self._clock, self._report = job, route, clock, report
+        self._job = job
+        self._route = route
+        self._clock = clock
+        self._report = report
         self._stopped = threading.Event()
         self._begun = clock()
         self.tally = Tally(job.name, job.kind)

@@ -155,7 +155,8 @@ class MarkedOutput:
 
     def flush_remaining(self) -> bytes:
         """Return what was held back when the stream has ended: everything, if the command never started."""
-        held, self._held = self._held, b""
+        held = self._held
+        self._held = b""
         return held
 
     @property
@@ -318,7 +319,8 @@ class CommandSession(AbstractContextManager["CommandSession"]):
         if self._waiting is None:
             return
         if self._marked[STDOUT].begun:
-            waiting, self._waiting = self._waiting, None
+            waiting = self._waiting
+            self._waiting = None
             self._send_uncounted_line(f"{self._mark}\n")
             for data in waiting:
                 self.send_stdin_and_eof(data)
@@ -431,7 +433,8 @@ class SshBackgroundProcess:
 
     def release(self, seconds: float = RELEASE_TIMEOUT) -> str:
         """Close its standard input, wait up to `seconds` for it to exit, and return its remaining output."""
-        deadline, said = time.monotonic() + seconds, b""
+        deadline = time.monotonic() + seconds
+        said = b""
         # If the connection has failed, the command exits on the host anyway.
         with contextlib.suppress(Exception):
             self._session.deadline = deadline

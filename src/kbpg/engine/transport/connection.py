@@ -120,7 +120,8 @@ def _unreachable_error(target: Target, exc: OSError | UnicodeError) -> Unreachab
         message = f"no route to {target.host_and_port}"
         hint = "check that the controller can reach that network, or set `ssh.jump` to use a jump host"
     else:
-        message, hint = f"could not connect to {target.host_and_port}: {exc.strerror or exc}", None
+        message = f"could not connect to {target.host_and_port}: {exc.strerror or exc}"
+        hint = None
     return Unreachable(target.name, message, hint=hint)
 
 

@@ -84,7 +84,8 @@ def quote_ssh_option_path(path: Path) -> str:
 
 def _known_hosts_options(target: Target) -> list[str]:
     """Return the options for the known_hosts file and host key alias, if they differ from ssh's defaults."""
-    own, words = home_directory(), list[str]()
+    own = home_directory()
+    words = list[str]()
     if own is None or target.known_hosts[0] != own / ".ssh" / "known_hosts":
         words += ["-o", f"UserKnownHostsFile={quote_ssh_option_path(target.known_hosts[0])}"]
     alias = target.key_name.removeprefix("[").split("]")[0]
@@ -292,7 +293,8 @@ def journaled_change(
     """
     if not anyway and host.has_lost_lock():
         raise LockLost(host.name, " ".join(command))
-    note, started = JournalStatus(), time.monotonic()
+    note = JournalStatus()
+    started = time.monotonic()
     try:
         yield note
         if note.status == "failed":

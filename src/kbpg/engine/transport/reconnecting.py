@@ -48,10 +48,14 @@ class ReconnectingHosts(AbstractContextManager["ReconnectingHosts"]):
         hosts: Mapping[str, Writer],
         lost: Mapping[str, HostError] | None = None,
     ) -> None:
-        self._connect, self._hosts, self._lost = connect, dict(hosts), dict(lost or {})
+        self._connect = connect
+        self._hosts = dict(hosts)
+        self._lost = dict(lost or {})
         self._trust = next((host.trust for host in hosts.values()), None)
         self._locks: dict[str, threading.Lock] = {}
-        self._stack, self._closing, self._closed = ExitStack(), threading.Lock(), False
+        self._stack = ExitStack()
+        self._closing = threading.Lock()
+        self._closed = False
 
     def __exit__(self, *exc: object) -> None:
         with self._closing:

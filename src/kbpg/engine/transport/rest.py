@@ -51,7 +51,9 @@ class _TunnelledConnection(http.client.HTTPConnection):
         address: str | None = None,
     ) -> None:
         super().__init__(address or reader.address, port, timeout=timeout)
-        self._reader, self._tls, self._address = reader, tls, address
+        self._reader = reader
+        self._tls = tls
+        self._address = address
         self.proven = False
 
     def connect(self) -> None:

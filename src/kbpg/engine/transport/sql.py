@@ -165,7 +165,8 @@ def connect_via_local_port(
 
     # Never send a cleartext password to an unverified server (libpq manual, 34.1.2; new in 16)
     not_in_clear = {"require_auth": "!password"} if psycopg.pq.version() >= 160000 else {}
-    trust, checked = reader.trust, "verify-full" if named else "verify-ca"
+    trust = reader.trust
+    checked = "verify-full" if named else "verify-ca"
     secure = trust is not None and trust.expects_tls(reader.name, login.port)
     while True:
         ways: dict[str, Any] = {"host": "127.0.0.1", "sslmode": "prefer", **not_in_clear}

@@ -179,7 +179,8 @@ class _ConfigParser:
     def token_values(self) -> dict[str, str]:
         """Return the values of this host's %-tokens, based on the lines parsed so far."""
         alias = self.said.get("hostkeyalias", [self.alias])[0]
-        port, login = self.said.get("port", ["22"])[0], self.said.get("user", [current_username()])[0]
+        port = self.said.get("port", ["22"])[0]
+        login = self.said.get("user", [current_username()])[0]
         return {"h": self.hostname, "n": self.alias, "p": port, "r": login, "k": alias}
 
     def parse_file(self, path: Path, directory: Path, depth: int = 0) -> None:
@@ -218,7 +219,8 @@ class _ConfigParser:
         found = re.match(r'"?([^\s="]+)"?(?:\s*=\s*|\s+|$)(.*)', line)
         if not found:
             raise ConfigError(f"could not parse line: {line}")
-        option, rest = found[1].lower(), found[2]
+        option = found[1].lower()
+        rest = found[2]
         if option in _VERBATIM_OPTIONS:
             if self.active and option == "proxycommand":
                 self._set_option(option, [rest])
@@ -258,7 +260,8 @@ class _ConfigParser:
 
     def _evaluate_match_line(self, words: list[str], within: bool) -> bool:
         """Return whether all criteria of a Match line are satisfied."""
-        holds, rest = within, iter(words)
+        holds = within
+        rest = iter(words)
         for word in rest:
             name = word.lower().removeprefix("!")
             if name in ("all", "final", "canonical"):
@@ -291,7 +294,10 @@ class _ConfigParser:
 
 def split_words(text: str) -> list[str]:
     """Split a line into words. Quotes group a word, and # at the start of a word begins a comment."""
-    words, word, quote, at = list[str](), None, "", 0
+    words = list[str]()
+    word = None
+    quote = ""
+    at = 0
     while at < len(text):
         sign = text[at]
         following = text[at + 1 : at + 2]
@@ -300,7 +306,8 @@ def split_words(text: str) -> list[str]:
         elif quote:
             word, quote = ((word or ""), "") if sign == quote else ((word or "") + sign, quote)
         elif sign in "\"'":
-            word, quote = word or "", sign
+            word = word or ""
+            quote = sign
         elif sign in " \t\r":
             words, word = ([*words, word], None) if word is not None else (words, None)
         elif sign == "#" and word is None:

@@ -89,7 +89,8 @@ def _find_sudo_password(
             if _sudo_accepts_password(link, target, passwords.given):
                 passwords.remember_accepted(target.user, passwords.given)
                 return passwords.given
-            passwords.given, passwords.settled = None, True
+            passwords.given = None
+            passwords.settled = True
             said = [f"sudo rejected the password in {SUDO_PASSWORD_VARIABLE}"]
         if asking is None or passwords.settled:
             raise _sudo_denied_error(link, target, said)

@@ -233,7 +233,8 @@ def _check_rejected(subject: AcceptanceSubject, login: Login, setting: str) -> C
 
 def check_credentials_file(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that the credentials file is complete, and that only its owner can read it and the private keys."""
-    path, found = subject.context.inventory.credentials_path, subject.found
+    path = subject.context.inventory.credentials_path
+    found = subject.found
     if found is None:
         return failed_verdict(f"{path}: no such file")
     problems = [f"{', '.join(found.missing_names)} missing"] if found.missing_names else []
@@ -320,8 +321,10 @@ def _check_hba_rules(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
 
 def _check_offered_auth_methods(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
     """Return problems for the servers that offer anything but SCRAM, and evidence for the others."""
-    ports, names = subject.context.inventory.ports, subject.context.proxy_names
-    database, admin = subject.context.inventory.cluster.database, subject.context.credentials.superuser
+    ports = subject.context.inventory.ports
+    names = subject.context.proxy_names
+    database = subject.context.inventory.cluster.database
+    admin = subject.context.credentials.superuser
     places = [
         Place(name, port, subject.login_for_port(port).user)
         for name in names
@@ -575,8 +578,10 @@ def _http_ports(subject: AcceptanceSubject) -> list[Place]:
 
 
 def check_non_tls_refused(subject: AcceptanceSubject) -> CheckVerdict:
-    user, database = subject.context.credentials.app_user, subject.context.inventory.cluster.database
-    doors, webs = _postgresql_protocol_ports(subject), _http_ports(subject)
+    user = subject.context.credentials.app_user
+    database = subject.context.inventory.cluster.database
+    doors = _postgresql_protocol_ports(subject)
+    webs = _http_ports(subject)
 
     def connect_without_tls(place: Place) -> str:
         host = subject.hosts[place.host]

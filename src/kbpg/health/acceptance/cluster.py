@@ -44,7 +44,9 @@ select application_name, state, sync_state, greatest(pg_wal_lsn_diff(%s::pg_lsn,
 
 def check_postgresql_nodes(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every db host runs the expected PostgreSQL version, with the same system identifier."""
-    problems, evidence, systems = [], [], set()
+    problems = []
+    evidence = []
+    systems = set()
     want = subject.context.inventory.versions.postgresql
     for name in subject.context.db_names:
         postgres, reason = subject.get_fact_or_error(subject.snapshot.ask.postgres, name)
@@ -54,7 +56,8 @@ def check_postgresql_nodes(subject: AcceptanceSubject) -> CheckVerdict:
         if not postgres or not rows:
             problems.append(f"{name}: {reason or no_identifier}")
             continue
-        system, version = rows[0][0], postgres.version
+        system = rows[0][0]
+        version = postgres.version
         systems.add(system)
         role = "replica" if postgres.read_only else "primary"
         evidence.append(f"{name}: PostgreSQL {version}, {role}, system identifier {system}")
@@ -102,7 +105,8 @@ def check_replicas_streaming(subject: AcceptanceSubject) -> CheckVerdict:
             late = [row for row in rows if row[1] == "streaming" and row[3] is not None and row[3] > 0]
             if all(subject.context.inventory.topology.delay_of(row[0]) for row in late):
                 break
-    facts, node = subject.snapshot.facts, subject.snapshot.ask.node
+    facts = subject.snapshot.facts
+    node = subject.snapshot.ask.node
     hosts = hosts_by_member(facts, node, subject.context.db_names)
     found = {hosts.get(row[0]): row for row in rows}
     evidence = []
@@ -295,7 +299,8 @@ def check_haproxy_routes_to_primary(subject: AcceptanceSubject) -> CheckVerdict:
 
 def check_haproxy_health_checks(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that HAProxy runs health checks on every node, and that only the primary is up for writes."""
-    snapshot, names = subject.snapshot, subject.context.db_names
+    snapshot = subject.snapshot
+    names = subject.context.db_names
 
     def check_proxy(name: str) -> tuple[list[str], str]:
         servers, reason = subject.get_fact_or_error(snapshot.ask.haproxy, name)

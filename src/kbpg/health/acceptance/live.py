@@ -104,7 +104,8 @@ def check_writes_replicated(subject: AcceptanceSubject) -> CheckVerdict:
     replicas = [name for name in subject.context.topology.current if name != subject.snapshot.primary]
     lost = subject.unreachable_among(replicas)
     problems = [f"{name}: {reason}" for name, reason in lost.items()]
-    evidence, figures = [], {}
+    evidence = []
+    figures = {}
     for port in (ports.pgbouncer, ports.primary):
         found, reasons = _measure_replication_delay(
             subject, port, [name for name in replicas if name not in lost]
@@ -221,7 +222,8 @@ def _insert_and_index_vectors(
 def _plan_node_names(explained: Any) -> list[str]:
     """Return the node names of a plan, outermost first."""
     document = json.loads(explained) if isinstance(explained, str) else explained
-    node, names = (document or [{}])[0].get("Plan"), []
+    node = (document or [{}])[0].get("Plan")
+    names = []
     while node:
         using = f" using {node['Index Name']}" if "Index Name" in node else ""
         names.append(f"{node['Node Type']}{using}")

@@ -77,7 +77,8 @@ def validate(
     `found` is the credentials file. The only thing written is a test table, which is dropped at the end, even after
     an interruption.
     """
-    started, began = datetime.now(UTC), time.monotonic()
+    started = datetime.now(UTC)
+    began = time.monotonic()
     say("querying the hosts")
     subject = collect_check_inputs(context, found, hosts, unreachable)
     looking = time.monotonic() - began

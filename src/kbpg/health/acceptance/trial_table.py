@@ -48,7 +48,8 @@ class TrialTable:
     """
 
     def __init__(self, context: Context, hosts: Mapping[str, Reader]) -> None:
-        self._context, self._hosts = context, hosts
+        self._context = context
+        self._hosts = hosts
         self.schema = self._vector = ""
         self.name = f"{TABLE_PREFIX}{secrets.token_hex(6)}"
         self.may_exist = False

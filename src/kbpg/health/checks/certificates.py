@@ -73,7 +73,8 @@ def _report_host_certificate_expiry(
 
 def _report_client_certificate_expiry(snapshot: Snapshot, ends: datetime, now: datetime) -> Observation:
     """Report kbpg's client certificate. If the user supplies the certificates, only the user can renew it."""
-    file, directory = certificate_file_name(CLIENT), _certificate_directory(snapshot)
+    file = certificate_file_name(CLIENT)
+    directory = _certificate_directory(snapshot)
     own = snapshot.inventory.user_certificates_path is not None
     return Observation(
         CONTROLLER,
@@ -87,7 +88,8 @@ def _report_client_certificate_expiry(snapshot: Snapshot, ends: datetime, now: d
 
 def _report_ca_expiry(snapshot: Snapshot, ends: datetime, now: datetime) -> Observation:
     """Report the CA certificate. Clients must receive its replacement before it expires."""
-    file, directory = certificate_file_name(CA), _certificate_directory(snapshot)
+    file = certificate_file_name(CA)
+    directory = _certificate_directory(snapshot)
     if snapshot.inventory.user_certificates_path is not None:
         remedy = f"add the new CA to {directory}/{file}, then {{kbpg}} apply-all; see docs/tls.md for the next steps"
     else:

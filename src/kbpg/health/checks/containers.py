@@ -86,7 +86,8 @@ def apply_step_remedy(host: str, container: str, will: str, risk: str = "none") 
 def observe_container_drift(snapshot: Snapshot, step: str, *names: str) -> Iterable[Observation]:
     """Yield those of a step's containers that are missing, stopped, or differ from the inventory."""
     for _, found in snapshot.drifted_resources(Container):
-        host, name = found.placed.place, found.placed.resource.id.removeprefix("container:")
+        host = found.placed.place
+        name = found.placed.resource.id.removeprefix("container:")
         if found.change and name in names:
             lines = tuple(found.change.diff_lines())
             will = f"start the container {name} on {host} as configured in the inventory"
@@ -143,7 +144,8 @@ def check_restart_loops(snapshot: Snapshot) -> Iterable[Observation]:
         if state != "restarting":
             continue
         found = (snapshot.containers(host) or {})[name]
-        code, count = found["State"].get("ExitCode"), found.get("RestartCount", "?")
+        code = found["State"].get("ExitCode")
+        count = found.get("RestartCount", "?")
         log = last_log_lines(snapshot, host, name)
         telling = [line for line in log if _is_error_line(line)]
         cause = telling[-1] if telling else log[-1] if log else "its log is empty"
@@ -195,7 +197,8 @@ def _unexpected_differences(snapshot: Snapshot, *kinds: type[Resource]) -> Itera
 def check_outdated_containers(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the containers whose options or image differ from the inventory."""
     for _, found in _unexpected_differences(snapshot, Container):
-        change, host = found.change, found.placed.place
+        change = found.change
+        host = found.placed.place
         name = found.placed.resource.id.removeprefix("container:")
         if change is None or not isinstance(change.have, Mapping) or change.affects_only("status"):
             continue
@@ -218,7 +221,8 @@ def check_outdated_containers(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_config_not_loaded(snapshot: Snapshot) -> Iterable[Observation]:
     for _, found in _unexpected_differences(snapshot, LoadedConfiguration):
-        host, name = found.placed.place, found.placed.resource.id.removeprefix("loaded:")
+        host = found.placed.place
+        name = found.placed.resource.id.removeprefix("loaded:")
         if name in STEP_BY_CONTAINER and snapshot.container_state(host, name) == "running":
             will = f"reload the configuration of {name} on {host}"
             yield Observation(
@@ -379,7 +383,9 @@ def check_config_drift(snapshot: Snapshot) -> Iterable[Observation]:
 
 def _is_reported_elsewhere(snapshot: Snapshot, found: Comparison) -> bool:
     """Return whether another check already reports all of this difference."""
-    change, resource, place = found.change, found.placed.resource, found.placed.place
+    change = found.change
+    resource = found.placed.resource
+    place = found.placed.place
     if change is None:
         return True
     if isinstance(resource, (Role, ManagedRole)):

@@ -32,7 +32,8 @@ from kbpg.steps.resources.preflight.data import (
 def check_data_directory_permissions(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the data directories with the wrong owner or mode, or that contain files of another owner."""
     for _, found in snapshot.drifted_resources(DataDirectoryOwner):
-        host, change = found.placed.place, found.change
+        host = found.placed.place
+        change = found.change
         if change is None or not isinstance(change.have, Mapping):
             continue
         node = snapshot.patroni_status(host)
@@ -105,7 +106,8 @@ def find_reinit_source(snapshot: Snapshot, host: str) -> str:
         or is_adoption_in_progress(parse_json_object(found.text))
     ):
         return ""
-    owner, node = Ownership.from_record(found.text), snapshot.patroni_status(host)
+    owner = Ownership.from_record(found.text)
+    node = snapshot.patroni_status(host)
     if not is_own_data_with_bad_pg_control(
         data, owner, inventory.cluster.name, inventory.versions.postgresql
     ):

@@ -33,7 +33,8 @@ KNOWN_CONTENTS = {
 
 def check_disk_space(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nearly full file systems of the data, the consensus log, Docker and `postgresql.mounts`."""
-    paths, mounts = snapshot.paths, snapshot.inventory.postgresql.mounts
+    paths = snapshot.paths
+    mounts = snapshot.inventory.postgresql.mounts
     reasons = dict.fromkeys(mounts, MOUNT_FULL_WHY)
     if store_directory := consensus_store(snapshot.context).data_directory:
         reasons[store_directory] = STORE_DISK_FULL_WHY
@@ -41,7 +42,8 @@ def check_disk_space(snapshot: Snapshot) -> Iterable[Observation]:
         usages = snapshot.facts.get_or_none(snapshot.ask.disk_usage_query(snapshot.context, host), host) or ()
         data = paths.data_mount if any(each.path == paths.data_mount for each in usages) else paths.base
         for usage in (each for each in usages if each.free < WARNING_FRACTION * each.size):
-            share, ours = usage.free / usage.size, usage.path in (paths.base, data)
+            share = usage.free / usage.size
+            ours = usage.path in (paths.base, data)
             contents: Sequence[DiskEntry] = ()
             if usage.path == data and host in snapshot.context.db_names:
                 contents = snapshot.facts.get_or_none(DiskContentsFact(paths.data_mount), host) or ()

@@ -42,7 +42,8 @@ def check_members_running(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts whose member is not responding, or differs from the inventory."""
     drifted = {found.placed.place: found.lines for _, found in snapshot.drifted_resources(EtcdContainer)}
     for host in snapshot.connected_voters:
-        error, lines = snapshot.query_error(snapshot.ask.member, host), drifted.get(host, ())
+        error = snapshot.query_error(snapshot.ask.member, host)
+        lines = drifted.get(host, ())
         will = f"start {ETCD} on {host} as configured, and add it to the other members if necessary"
         repair = step_repair("02", host, will) if lines else None
         if error or lines:
@@ -59,7 +60,8 @@ def check_members_running(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_external_access(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the db hosts that can use no endpoint, or the cluster if that is true of all."""
-    views, hosts = snapshot.health.state.store.responding_members, snapshot.connected_voters
+    views = snapshot.health.state.store.responding_members
+    hosts = snapshot.connected_voters
     failing = {host: view.endpoint_errors for host, view in views.items() if not view.has_quorum}
     failing |= {host: [error] for host in hosts if (error := snapshot.query_error(snapshot.ask.member, host))}
     if failing and len(failing) == len(hosts):

@@ -56,7 +56,8 @@ def check_cluster_not_installed(snapshot: Snapshot) -> Iterable[Observation]:
             or snapshot.containers(host.name) != {}
         ):
             continue
-        seen, db = "it has none of the cluster's directories or containers", host.role == "db"
+        seen = "it has none of the cluster's directories or containers"
+        db = host.role == "db"
         lost = check_majority_has_data(build_preflight_subject(snapshot, host)) if db else None
         away = [name for name in snapshot.context.db_names if name in snapshot.unreachable]
         if lost:

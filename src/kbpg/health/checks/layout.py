@@ -31,7 +31,8 @@ def check_single_db_host(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_backups_on_another_host(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the only db host if it also holds the only repository."""
-    inventory, name = snapshot.inventory, snapshot.inventory.first_db.name
+    inventory = snapshot.inventory
+    name = snapshot.inventory.first_db.name
     repositories = inventory.backup.repositories if inventory.backup else ()
     if not inventory.has_failover and len(repositories) == 1 and inventory.is_repository_host(name):
         yield Observation(name, "the only repository is on the only db host")
@@ -43,10 +44,12 @@ def check_keepalived(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_virtual_ip(snapshot: Snapshot) -> Iterable[Observation]:
     """Report unless exactly one proxy has the address, and the hosts can use it as clients do."""
-    context, address = snapshot.context, snapshot.inventory.cluster.virtual_ip
+    context = snapshot.context
+    address = snapshot.inventory.cluster.virtual_ip
     if address is None:
         return
-    found, proxies = holders(context, snapshot.facts), tuple(context.proxy_names)
+    found = holders(context, snapshot.facts)
+    proxies = tuple(context.proxy_names)
     fact = ReachableFact(address, snapshot.inventory.ports.pgbouncer)
     results = {name: snapshot.facts.get_or_none(fact, name) for name in context.host_names}
     failing = [name for name, reachable in results.items() if reachable is False]
@@ -79,7 +82,8 @@ def check_virtual_ip(snapshot: Snapshot) -> Iterable[Observation]:
 def _describe_foreign_holder(snapshot: Snapshot, proxy: str, other: Machine) -> Observation:
     """The remedy stops only a keepalived that has this proxy as its peer, so not that of another cluster."""
     inventory = snapshot.inventory
-    address, host = inventory.cluster.virtual_ip, inventory.host(proxy)
+    address = inventory.cluster.virtual_ip
+    host = inventory.host(proxy)
     shared_ssh = inventory.ssh_settings_for(ProxyHost(name=proxy, address=host.address))
     config = f"{snapshot.paths.keepalived_dir}/keepalived.conf"
     is_ours = shlex.join(["grep", "-wF", host.address, config])

@@ -123,7 +123,8 @@ def check_split_brain(snapshot: Snapshot) -> Iterable[Observation]:
 def check_primary_disagreement(snapshot: Snapshot) -> Iterable[Observation]:
     leader = snapshot.primary
     for problem in snapshot.health.of_kind(rules.PRIMARY_DISPUTED):
-        host, seen = problem.host, snapshot.health.state.primary_seen_by[problem.host]
+        host = problem.host
+        seen = snapshot.health.state.primary_seen_by[problem.host]
         member = snapshot.member_status(host)
         lines = [f"{leader} reports itself as the primary, but {host} sees {seen or 'no primary'}"]
         if member:
@@ -180,7 +181,8 @@ def check_postgres_responding(snapshot: Snapshot) -> Iterable[Observation]:
     """
     for problem in snapshot.health.of_kind(rules.POSTGRES_UNRESPONSIVE, rules.LOGIN_REJECTED):
         host = problem.host
-        node, why = snapshot.patroni_status(host), snapshot.query_error(snapshot.ask.postgres, host)
+        node = snapshot.patroni_status(host)
+        why = snapshot.query_error(snapshot.ask.postgres, host)
         if node and node.is_running and AUTHENTICATION_FAILED not in why:
             seen = f"Patroni reports `{node.state}`, but PostgreSQL is not responding to kbpg: {why}"
             yield observe_unresponsive(snapshot, host, seen)
@@ -307,7 +309,8 @@ def check_maintenance_mode(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that automatic failover is off. With two primaries, no automatic repair is offered."""
     if not snapshot.health.of_kind(rules.PATRONI_PAUSED):
         return
-    nodes, two = paused_nodes(snapshot), snapshot.health.of_kind(rules.SPLIT_BRAIN)
+    nodes = paused_nodes(snapshot)
+    two = snapshot.health.of_kind(rules.SPLIT_BRAIN)
     configs = snapshot.on_nodes(snapshot.ask.config).values()
     asked = next((found for each in configs if (found := each.get(UNCONFIRMED_PAUSE_KEY))), "")
     unconfirmed = (
@@ -357,7 +360,8 @@ def check_pending_restart(snapshot: Snapshot) -> Iterable[Observation]:
 def check_unsafe_settings(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes on which a setting that protects data or passwords has an unsafe value."""
     for host in snapshot.connected_db_hosts:
-        settings, own = snapshot.postgres_settings(host), alter_system_settings(snapshot, host)
+        settings = snapshot.postgres_settings(host)
+        own = alter_system_settings(snapshot, host)
         for name, wanted in SAFE_SETTINGS.items():
             value = settings.get(name, (wanted, "", False))[0]
             if value != wanted:

@@ -51,7 +51,8 @@ def check_missing_databases(snapshot: Snapshot) -> Iterable[Observation]:
 def report_role_differences(snapshot: Snapshot, *, absent: bool) -> Iterable[Observation]:
     """Yield the roles that are missing (`absent`), or else those whose password differs from the credentials file."""
     for step, found in snapshot.drifted_resources(Role, ManagedRole):
-        change, name = found.change, found.placed.resource.id.removeprefix("role:")
+        change = found.change
+        name = found.placed.resource.id.removeprefix("role:")
         number = f"{step.number:02d}"
         if change is None or (change.have is ABSENT) is not absent:
             continue
@@ -136,7 +137,8 @@ def check_scram_authentication(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_passwords_in_pg_stat_statements(snapshot: Snapshot) -> Iterable[Observation]:
     for step, found in snapshot.drifted_resources(NoPasswordsInStatStatements):
-        host, have = found.placed.place, found.change.have if found.change else None
+        host = found.placed.place
+        have = found.change.have if found.change else None
         count = have["statements with a password"] if isinstance(have, Mapping) else "some"
         number = f"{step.number:02d}"
         will = f"remove these statements from pg_stat_statements on {host}; all other statistics are kept"
@@ -440,7 +442,8 @@ parallel HNSW builds in 0.6.0."""
 
 def check_pgvector_installed(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that pgvector is not installed in the database on the primary, or else on a replica."""
-    found, leader = _installed_pgvector_versions(snapshot), snapshot.primary
+    found = _installed_pgvector_versions(snapshot)
+    leader = snapshot.primary
     name = snapshot.inventory.cluster.database
     if leader and leader in found and found[leader] is None:
         repair = step_repair("05", CLUSTER, f"create the extension vector in {name}")
@@ -468,7 +471,8 @@ def _pgvector_versions_on_disk(snapshot: Snapshot) -> dict[str, set[str]]:
 
 def check_pgvector_version(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes whose pgvector version, in the database or on disk, differs from the inventory."""
-    wanted, disk = snapshot.inventory.versions.pgvector, _pgvector_versions_on_disk(snapshot)
+    wanted = snapshot.inventory.versions.pgvector
+    disk = _pgvector_versions_on_disk(snapshot)
     for host, version in _installed_pgvector_versions(snapshot).items():
         there = disk.get(host, {wanted})
         if wanted not in there:

@@ -283,7 +283,8 @@ def check_pgbouncer_paused(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the PgBouncers that are paused, or have a paused or disabled database."""
     for proxy in (problem.host for problem in snapshot.health.of_kind(rules.PGBOUNCER_PAUSED)):
         pooler = snapshot.facts.get(snapshot.ask.pooler, proxy)
-        held, waiting = held_databases(pooler), sum(int(row.get("cl_waiting") or 0) for row in pooler.pools)
+        held = held_databases(pooler)
+        waiting = sum(int(row.get("cl_waiting") or 0) for row in pooler.pools)
         yield Observation(
             proxy,
             "paused" + (f": {', '.join(held)}" if held else ""),
@@ -364,7 +365,8 @@ def _is_authentication_error(why: str) -> bool:
 
 def check_query_through_pgbouncer(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the PgBouncers that respond but do not connect the application to the primary."""
-    views, port = snapshot.ask.views, snapshot.inventory.ports.pgbouncer
+    views = snapshot.ask.views
+    port = snapshot.inventory.ports.pgbouncer
     for proxy in snapshot.connected_proxies:
         if snapshot.pgbouncer_status(proxy) is None:
             continue
@@ -397,7 +399,8 @@ def check_waiting_clients(snapshot: Snapshot) -> Iterable[Observation]:
     for proxy in snapshot.health.state.proxies:
         for pool in rules.saturated_pools(proxy):
             name = f"{pool.user}@{pool.database}"
-            size, remedy = snapshot.inventory.pgbouncer.pool_size, ""
+            size = snapshot.inventory.pgbouncer.pool_size
+            remedy = ""
             if pool.database in listed:
                 size = listed[pool.database]
                 remedy = "give this database a larger pool_size in the inventory, then {kbpg} apply-all"
@@ -556,7 +559,8 @@ PGBOUNCER_CHECKS = (
 
 def _read_only_routes(snapshot: Snapshot) -> tuple[tuple[str, RowsFact, str], ...]:
     """Return the label, test query and required container of the read-only routes through HAProxy and PgBouncer."""
-    ports, views = snapshot.inventory.ports, snapshot.ask.views
+    ports = snapshot.inventory.ports
+    views = snapshot.ask.views
     name = read_only_database_name(snapshot.inventory.cluster.database)
     return (
         (f"port {ports.replicas}", views.replicas, HAPROXY),

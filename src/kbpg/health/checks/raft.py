@@ -148,7 +148,8 @@ def check_unreachable_members(snapshot: Snapshot) -> Iterable[Observation]:
 
     Two members that cannot reach each other are one fault, reported for the one that comes first in the inventory.
     """
-    store, order = snapshot.health.state.store, snapshot.context.db_names
+    store = snapshot.health.state.store
+    order = snapshot.context.db_names
     missed: dict[str, list[str]] = {}
     for problem in snapshot.health.of_kind(rules.MEMBER_UNREACHABLE):
         if store.responding_members[problem.host].has_quorum:
@@ -175,7 +176,9 @@ def check_members_not_in_inventory(snapshot: Snapshot) -> Iterable[Observation]:
     store = snapshot.health.state.store
     names, ghosts = store.members, store.members_not_in_inventory
     for problem in snapshot.health.of_kind(rules.MEMBER_NOT_IN_INVENTORY):
-        partner, hosts, total = problem.peer, ghosts[problem.peer], len(names) + len(ghosts)
+        partner = problem.peer
+        hosts = ghosts[problem.peer]
+        total = len(names) + len(ghosts)
         yield Observation(
             CLUSTER,
             problem.title,

@@ -95,7 +95,8 @@ class BrokenReplica:
 
 def diagnose_replica(snapshot: Snapshot, host: str) -> BrokenReplica | None:
     """Return why the node is not streaming, or None if it is streaming, is the primary, or its state is unknown."""
-    leader, node = snapshot.primary, snapshot.patroni_status(host)
+    leader = snapshot.primary
+    node = snapshot.patroni_status(host)
     if leader is None or host == leader or node is None:
         return None
     if host in snapshot.streaming_replicas:

@@ -58,7 +58,8 @@ def drop_slot_sql(slot: str) -> str:
 
 
 def check_synchronous_standby(snapshot: Snapshot) -> Iterable[Observation]:
-    leader, wanted = snapshot.primary, snapshot.inventory.cluster.synchronous
+    leader = snapshot.primary
+    wanted = snapshot.inventory.cluster.synchronous
     node = snapshot.patroni_status(leader) if leader else None
     problems = snapshot.health.of_kind(rules.NO_SYNCHRONOUS_STANDBY, rules.COMMITS_DO_NOT_WAIT)
     if leader is None or node is None or not problems:
@@ -267,7 +268,8 @@ def _has_same_system_identifier(snapshot: Snapshot, host: str, leader: str) -> b
 def check_replicas_streaming(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the replicas that are not streaming and whose log shows no known cause."""
     for host in snapshot.connected_db_hosts:
-        found, node = diagnose_replica(snapshot, host), snapshot.patroni_status(host)
+        found = diagnose_replica(snapshot, host)
+        node = snapshot.patroni_status(host)
         if (
             found is None
             or node is None

@@ -54,7 +54,8 @@ def _pooled_clients_wait(snapshot: Snapshot) -> bool:
 
 
 def _queue_behind(pid: int, sessions: Sequence[Backend]) -> list[Backend]:
-    queue, reached = list[Backend](), {pid}
+    queue = list[Backend]()
+    reached = {pid}
     while more := [
         each for each in sessions if each.pid not in reached and not reached.isdisjoint(each.blocked_by)
     ]:
@@ -124,7 +125,8 @@ def _largest_consumers(snapshot: Snapshot, hosts: Sequence[str]) -> tuple[str, t
         + ", ".join(f"{n} {state}" for state, n in Counter(s.state for s in groups[key]).items())
         for key in ranked[:LISTED]
     )
-    top, commands = ranked[0], []
+    top = ranked[0]
+    commands = []
     idle = Counter(each.state for each in groups[top] if each.state.startswith("idle")).most_common(1)
     for host in hosts if idle else ():
         where = "usename = {} and application_name = {} and state = {}".format(

@@ -28,7 +28,8 @@ def _remedy_on_host(snapshot: Snapshot, host: str) -> str:
 def check_primary_stalled(snapshot: Snapshot) -> Iterable[Observation]:
     state = snapshot.health.state
     for problem in snapshot.health.of_kind(rules.PRIMARY_STALLED):
-        why_not, timeout = state.progress[problem.host].no_failover, snapshot.inventory.timers.stall_timeout
+        why_not = state.progress[problem.host].no_failover
+        timeout = snapshot.inventory.timers.stall_timeout
         replicas = [each for name, each in state.progress.items() if name != problem.host]
         yield Observation(
             problem.host,

@@ -28,7 +28,8 @@ def observe_start_failure(snapshot: Snapshot, host: str) -> Observation | None:
     error = startup_error(snapshot.container_log(host, PATRONI))
     if not error:
         return None
-    remedy, repair = f"{{kbpg}} logs --host {host} patroni", None
+    remedy = f"{{kbpg}} logs --host {host} patroni"
+    repair = None
     names = _suspected_parameters(snapshot, " ".join(error).lower())
     changes = [found.change for _, found in snapshot.drifted_resources(StartupParameters) if found.change]
     if lines := sorted(set(_BAD_OVERRIDE.findall(" ".join(error)))):
@@ -50,7 +51,8 @@ def _removes_any(change: Change) -> bool:
 
 def _suspected_parameters(snapshot: Snapshot, error: str) -> list[str]:
     """Return the inventory's parameters that no running node has applied, or else those that the error points to."""
-    own, fact = snapshot.inventory.postgresql.parameters, unapplied_parameters_fact(snapshot.context)
+    own = snapshot.inventory.postgresql.parameters
+    fact = unapplied_parameters_fact(snapshot.context)
     rows = [
         row for name in snapshot.connected_db_hosts for row in snapshot.facts.get_or_none(fact, name) or ()
     ]

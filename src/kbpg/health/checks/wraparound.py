@@ -75,9 +75,11 @@ def _standby_holder(snapshot: Snapshot, standby: str, age: int) -> Holder:
 
 
 def _find_holder(snapshot: Snapshot, primary: str, table: OldTable) -> Holder | None:
-    holders, least = [*_transaction_holders(snapshot, primary, table)], MULTIXACT_SUSPECT_AGE
+    holders = [*_transaction_holders(snapshot, primary, table)]
+    least = MULTIXACT_SUSPECT_AGE
     if "multixact" not in table.setting:
-        holders, least = [*holders, *_slot_holders(snapshot, table)], table.maximum
+        holders = [*holders, *_slot_holders(snapshot, table)]
+        least = table.maximum
     # The ages were read one after another, so nearly equal ones count as equal
     oldest = max((each.age for each in holders), default=0)
     return next((each for each in holders if each.age >= max(least, 0.99 * oldest)), None)

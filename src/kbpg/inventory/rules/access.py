@@ -27,7 +27,8 @@ def check_access(inventory: Inventory) -> Iterator[Violation]:
 
 
 def _role_problems(inventory: Inventory, role: OwnRole) -> Iterator[str]:
-    access, cluster = role.access, inventory.cluster
+    access = role.access
+    cluster = inventory.cluster
     if not role.login:
         yield "has no effect on a group role: members do not inherit it"
     if () in (access.databases, access.networks):

@@ -40,7 +40,8 @@ def check_database_names(inventory: Inventory) -> Iterator[Violation]:
     }
     for index, database in enumerate(inventory.databases):
         place: Loc = ("databases", index, "name")
-        name, read_only = database.name, read_only_database_name(database.name)
+        name = database.name
+        read_only = read_only_database_name(database.name)
         if name == c.database and taken[name] == "cluster.database":
             taken[name] = f"the name of databases[{index}]"
             continue

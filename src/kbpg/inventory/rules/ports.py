@@ -31,7 +31,8 @@ def check_combined_hosts(inventory: Inventory) -> Iterator[Violation]:
             yield ("proxies", index, "ssh"), f"set this under db, where {host.name} is listed too"
     if not combined:
         return
-    ports, monitored = inventory.ports, inventory.monitoring is not None
+    ports = inventory.ports
+    monitored = inventory.monitoring is not None
     on_db = (*DB_PORTS, *["postgresql_metrics"] * monitored)
     on_proxy = (
         *PROXY_PORTS,

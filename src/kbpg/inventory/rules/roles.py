@@ -85,7 +85,8 @@ def check_role_entries(inventory: Inventory) -> Iterator[Violation]:
         given |= {"direct_from": "this list"} if role.direct_from else {}
         for key, what in () if role.login else given.items():
             yield ("roles", index, key), f'"{role.name}" cannot log in: set login: true, or remove {what}'
-        limit, proxies = role.connection_limit, len(inventory.proxies)
+        limit = role.connection_limit
+        proxies = len(inventory.proxies)
         if limit is not None and limit < proxies:
             yield (
                 ("roles", index, "connection_limit"),
@@ -119,7 +120,8 @@ def check_memberships(inventory: Inventory) -> Iterator[Violation]:
 
 
 def _transitive_memberships(start: str, above: dict[str, set[str]]) -> set[str]:
-    found, todo = {start}, [start]
+    found = {start}
+    todo = [start]
     while todo:
         more = above.get(todo.pop(), set()) - found
         found |= more

@@ -198,7 +198,8 @@ class Catalog:
 
     def gaps(self, history: History) -> list[range]:
         """Return the missing segments between the oldest backup and the newest segment of `history`."""
-        backups, found = self.backups_on(history), list[range]()
+        backups = self.backups_on(history)
+        found = list[range]()
         if not backups:
             return found
         expected = min(each.start_lsn for each in backups) // self.segment_size
@@ -219,7 +220,8 @@ class Catalog:
             yield Period(history, start.time if start else EPOCH, end)
             if start is None or start.previous.timeline not in {1, *self.histories}:
                 return
-            history, end = self.history(start.previous.timeline), start
+            history = self.history(start.previous.timeline)
+            end = start
 
     def _cutover_to(self, timeline: int) -> Cutover | None:
         """Return the cutover that started a timeline; infer it for restores that recorded none."""

@@ -43,10 +43,12 @@ def fetch_removed_wal(status: cluster.LocalStatus | None) -> bool:
         current, on_primary, size = connection.execute(_PRIMARY_WAL).fetchall()[0]
         path = f"pg_wal/{history_name(timeline_of(current))}"
         text = connection.execute("select pg_read_file(%s, true)", (path,)).fetchall()[0][0]
-    history, (timeline, redo) = History.parse(timeline_of(current), text or ""), redo_point()
+    history = History.parse(timeline_of(current), text or "")
+    (timeline, redo) = redo_point()
     if not history.contains(timeline, redo):
         return False  # diverged: that is for pg_rewind
-    stanza, wal = host.own_stanza(), host.DATA / "pg_wal"
+    stanza = host.own_stanza()
+    wal = host.DATA / "pg_wal"
     replay_lsn = status.lsn if status else _replay_lsn_from_patroni()
     # The last local segment is usually incomplete, so it is fetched again
     last = replayed = (replay_lsn or redo) // size

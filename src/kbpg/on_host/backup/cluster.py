@@ -136,7 +136,8 @@ def _call_patroni_api(path: str, body: bytes | None = None, headers: dict[str, s
     import ssl
     import urllib.request
 
-    api, context = _read_patroni_config("patroni.yml")["restapi"], None
+    api = _read_patroni_config("patroni.yml")["restapi"]
+    context = None
     if "certfile" in api:
         context = ssl.create_default_context(cafile=api["cafile"])
         context.load_cert_chain(api["certfile"], api["keyfile"])

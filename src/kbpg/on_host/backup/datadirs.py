@@ -92,7 +92,8 @@ def add_history_files(copy: Path, more: Iterable[History] = ()) -> None:
 
 def swap_copy_into_pgdata(name: str, stamp: str) -> None:
     """Make a copy this host's data directory, and keep the one it replaces."""
-    copy, replica = copy_path(name), _replaced_replica_data_path(stamp)
+    copy = copy_path(name)
+    replica = _replaced_replica_data_path(stamp)
     if copy.exists():
         host.write_durably(copy / host.ARCHIVE_HOLD_FILE)
         if not replica.exists():
@@ -107,7 +108,8 @@ def swap_copy_into_pgdata(name: str, stamp: str) -> None:
 
 def revert_copy_swap(name: str, stamp: str) -> None:
     """Reverse `swap_copy_into_pgdata`, however far it got."""
-    copy, replica = copy_path(name), _replaced_replica_data_path(stamp)
+    copy = copy_path(name)
+    replica = _replaced_replica_data_path(stamp)
     if replica.exists():
         if host.DATA.exists():
             _move_data_directory(host.DATA, copy)
@@ -173,7 +175,8 @@ def add_placeholder(*, vacate: bool) -> None:
         return
     if cluster.local_status() is not None:
         raise AgentError("PostgreSQL is still running")
-    identifier, new = int(host.system_identifier_of(host.own_stanza())), copy_path("place")
+    identifier = int(host.system_identifier_of(host.own_stanza()))
+    new = copy_path("place")
     shutil.rmtree(new, ignore_errors=True)
     for directory in (new, new / "global"):
         directory.mkdir(mode=0o700)

@@ -78,7 +78,9 @@ class PausedReplica:
         return sources
 
     def copy_files(self, copy: Instance, backup: SeenBackup, progress: Progress) -> None:
-        entries, links, done = list(_entries(host.DATA, copy.path)), {}, 0
+        entries = list(_entries(host.DATA, copy.path))
+        links = {}
+        done = 0
         for oid, location, files in tablespaces.live_directories():
             links[oid] = tablespaces.storage_path(copy.path, location)
             entries += _entries(files, links[oid] / files.name)

@@ -23,7 +23,8 @@ class Job:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self._state, self._lock = f"job-{name}", host.TEMPORARY / f"job-{name}.lock"
+        self._state = f"job-{name}"
+        self._lock = host.TEMPORARY / f"job-{name}.lock"
         self._reported = float("-inf")
 
     def is_running(self) -> bool:

@@ -94,14 +94,16 @@ class Planner:
 
     def end_of_wal(self, history: History) -> Position:
         """Return the last available commit of `history`. Raises `AgentError` if a later gap may hide another."""
-        size, end = self.catalog.segment_size, 1 << 64
+        size = self.catalog.segment_size
+        end = 1 << 64
         newest = max(self.catalog.segments_on(history), default=0)
         # The segments before the last fork were complete, so they must all be there
         required = max(newest, history.forks[-1].lsn // size if history.forks else 0)
         # Until the first segment of a timeline is archived, the WAL up to its fork is only in its parent's file
         while history.forks and newest < history.forks[-1].lsn // size:
             fork = history.forks[-1]
-            history, end = self.catalog.history(fork.timeline), fork.lsn
+            history = self.catalog.history(fork.timeline)
+            end = fork.lsn
             if segment_name(fork.timeline, fork.lsn // size, size) in self.catalog.segments:
                 newest = fork.lsn // size
         found = self.last_commit(history, end)
@@ -154,7 +156,8 @@ class Planner:
         period = next((each for each in self.catalog.served_periods(current) if each.start <= time), None)
         if period is None:
             raise AgentError(f"no backup is older than {target}")
-        history, end = period.history, _known_last_commit(period, now)
+        history = period.history
+        end = _known_last_commit(period, now)
         backup = self._newest_backup(target, history, lambda each: each.earliest_recovery_target <= time)
         if end and end.time <= time:
             return self._plan_to_lsn(backup, history, end.lsn)
@@ -227,17 +230,17 @@ class Planner:
     def _restorable_ranges(
         self, period: Period, now: Position | None
     ) -> Iterator[tuple[datetime, datetime | None]]:
-        history, known, limit = period.history, _known_last_commit(period, now), 0
+        history = period.history
+        known = _known_last_commit(period, now)
+        limit = 0
         for backup in self.catalog.backups_on(history):
             if not backup.usable or backup.start_lsn < limit:
                 continue
             limit = self.catalog.first_missing_segment(history, backup.start_lsn) * self.catalog.segment_size
             if limit < backup.stop_lsn:
                 continue
-            start, end = (
-                max(backup.earliest_recovery_target, period.start),
-                period.end.time if period.end else None,
-            )
+            start = max(backup.earliest_recovery_target, period.start)
+            end = period.end.time if period.end else None
             if known is None or limit <= known.lsn:
                 last = self.last_commit(history, limit).time
                 end = min(last, end or last)
@@ -246,7 +249,8 @@ class Planner:
 
     def describe_gaps(self, timeline: int, now: Position | None = None) -> Iterator[dict[str, Any]]:
         """Yield the missing segments of a timeline's history, and the time that cannot be restored without them."""
-        history, size = self.catalog.history(timeline), self.catalog.segment_size
+        history = self.catalog.history(timeline)
+        size = self.catalog.segment_size
         backups = [each for each in self.catalog.backups_on(history) if each.usable]
         for gap in self.catalog.gaps(history):
             if now and gap.start * size > now.lsn:

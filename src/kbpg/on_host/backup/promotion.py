@@ -37,10 +37,8 @@ def set_passwords(copy: Instance, roles: Mapping[str, LoginRole]) -> None:
     expired = copy.query_column("select rolname from pg_roles where rolvaliduntil < now()")
     statements = []
     for name, role in roles.items():
-        verb, validity = (
-            "alter" if name in existing else "create",
-            "valid until 'infinity'" * (name in expired),
-        )
+        verb = "alter" if name in existing else "create"
+        validity = "valid until 'infinity'" * (name in expired)
         password = quote_literal(role.verifier)
         statements.append(
             f"{verb} role {quote_ident(name)} {role.attributes} password {password} {validity};"
@@ -98,7 +96,8 @@ def remove_inherited_markers() -> None:
 def describe_cutover(before: Path, timeline: int) -> Cutover | None:
     """Return the cutover from the data in `before` to `timeline`, and queue its remaining WAL for upload."""
     stanza = host.own_stanza()
-    sources, spool = WalSources(stanza), Spool(stanza)
+    sources = WalSources(stanza)
+    spool = Spool(stanza)
     segments = [
         each
         for each in before.glob("pg_wal/*")
@@ -109,7 +108,8 @@ def describe_cutover(before: Path, timeline: int) -> Cutover | None:
     sources.add_files([*segments, *before.glob("pg_wal/*.history")])
     sources.catalog.segment_size = size = segments[0].stat().st_size
     history = sources.catalog.history(max(timeline_of(each.name) for each in segments))
-    last, unarchived = Position(history.timeline, 0, EPOCH), set(ready_files(before))
+    last = Position(history.timeline, 0, EPOCH)
+    unarchived = set(ready_files(before))
     with suppress(AgentError):  # no commit is left in pg_wal
         last = sources.planner.last_commit(history)
         unarchived.add(before / "pg_wal" / history.segment(last.lsn // size, size))

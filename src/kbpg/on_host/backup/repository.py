@@ -193,7 +193,8 @@ def _run_once_with_progress(
     env: Mapping[str, str] | None,
     on_line: Callable[[str], None],
 ) -> None:
-    last, percent = collections.deque[str](maxlen=50), 0.0
+    last = collections.deque[str](maxlen=50)
+    percent = 0.0
 
     def read(lines: Iterable[str]) -> None:
         nonlocal percent
@@ -532,7 +533,8 @@ def repos(stanza: str | None = None, as_of: str | None = None) -> list[Repo]:
 
 def for_each_repo(action: Callable[[Repo], object]) -> None:
     """Run `action` on every repository, and only then raise what failed."""
-    every, errors = repos(), []
+    every = repos()
+    errors = []
     with ThreadPoolExecutor() as pool:
         probes = {pool.submit(repo.info): repo for repo in every}
         for probe in as_completed(probes):  # one that hangs comes last, and is skipped

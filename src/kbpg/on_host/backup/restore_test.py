@@ -54,7 +54,8 @@ def run_test(request: RestoreTest) -> dict[str, object]:
 
 
 def _test_newest_backup(job: Job, number: int | None) -> dict[str, object]:
-    status, copy = cluster.local_status(), Instance(datadirs.copy_path(datadirs.TESTED))
+    status = cluster.local_status()
+    copy = Instance(datadirs.copy_path(datadirs.TESTED))
     if status is None or not status.timeline:
         raise AgentError("this replica is not streaming")
     if datadirs.copy_path(datadirs.RESTORED).exists():
@@ -94,7 +95,8 @@ def _restore_and_verify(
         if error.code in DAMAGE_CODES and not local:
             raise DamagedBackup(str(error)) from error
         raise
-    seconds, databases = time.monotonic() - started, copy.databases()
+    seconds = time.monotonic() - started
+    databases = copy.databases()
     estimate = "select coalesce(sum(greatest(reltuples, 0)), 0)::bigint from pg_class where relkind = 'r'"
     rows = sum(int(copy.execute(estimate, name)) for name in databases)
     size = int(copy.execute("select sum(pg_database_size(oid)) from pg_database"))

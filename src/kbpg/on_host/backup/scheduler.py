@@ -64,13 +64,17 @@ class RepoSchedule:
         started = time.monotonic()
         if started < self._next_scan:
             return
-        sources, spool = WalSources(repo.stanza), Spool(repo.stanza)
-        catalog, waiting = sources.catalog, {each.name for each in (*ready_files(host.DATA), *spool.files())}
+        sources = WalSources(repo.stanza)
+        spool = Spool(repo.stanza)
+        catalog = sources.catalog
+        waiting = {each.name for each in (*ready_files(host.DATA), *spool.files())}
         catalog.histories = history.with_ancestors()
         sources.add_repositories([repo])
         # Listing a large archive is slow: spend at most a twentieth of the time on it
         self._next_scan = started + 20 * max(time.monotonic() - started - 1, 0)
-        size, suspects, self.gaps = catalog.segment_size, {}, []
+        size = catalog.segment_size
+        suspects = {}
+        self.gaps = []
         for gap in catalog.gaps(history):
             names = [history.segment(number, size) for number in gap]
             for path in (
@@ -113,7 +117,8 @@ class RepoSchedule:
                 host.log(f"finished backup {backups.take_backup(repo, kind).label}")
                 self._next_scan, self._next_attempt = NEVER, time.monotonic() + 15
                 request_poll()
-            self.error, self._delay = "", 30.0
+            self.error = ""
+            self._delay = 30.0
         except Exception as error:  # noqa: BLE001 (any failure is reported, and delays the next attempt)
             self.error = f"repository {repo.number}: {describe_error(error)}"
             host.log(self.error)
@@ -136,9 +141,11 @@ class BackupScheduler:
         """Poll if it is time, or if the role, the timeline or the settings have changed."""
         if status is None or (host.DATA / host.ARCHIVE_HOLD_FILE).exists():
             return
-        seen, requested = (status.primary, status.timeline, host.settings()), host.STATE / "poll"
+        seen = (status.primary, status.timeline, host.settings())
+        requested = host.STATE / "poll"
         if seen != self._seen:
-            self._seen, self._schedules = seen, {}
+            self._seen = seen
+            self._schedules = {}
             self._copied = {}
         elif time.monotonic() < self._next_poll and not requested.exists():
             return
@@ -208,7 +215,8 @@ class BackupScheduler:
 
 def schedule_restore_test(status: LocalStatus | None) -> None:
     """Clean up after a killed test, and start one that is due, on the streaming replica whose name sorts first."""
-    job, state = Job(RestoreTest.command), host.read_state("state")
+    job = Job(RestoreTest.command)
+    state = host.read_state("state")
     last = job.state()
     if job.is_running():
         return
@@ -219,7 +227,8 @@ def schedule_restore_test(status: LocalStatus | None) -> None:
     # The list of backups must be newer than the last test, or it lacks that test's result
     if status is None or not status.timeline or not state.get("info") or state["at"] <= (last.at or ""):
         return
-    history, now = local_history(status.timeline), datetime.now(UTC)
+    history = local_history(status.timeline)
+    now = datetime.now(UTC)
     due = [
         repo.number
         for repo, taken in backups_by_repository(state["info"]).items()

@@ -110,7 +110,8 @@ def move(directory: Path, destination: Path) -> None:
     The new link is created first, as `new-OID`, so that an interrupted move is completed before the next one.
     """
     for link, location, _ in _tablespace_links(directory):
-        pending, name = link.with_name(f"new-{link.name}"), _version_directory(directory)
+        pending = link.with_name(f"new-{link.name}")
+        name = _version_directory(directory)
         if pending.is_symlink():
             _complete_move(link, pending, name)
         target = location if destination == host.DATA else storage_path(destination, location)

@@ -54,7 +54,8 @@ class Uploader:
         if self.number > host.settings().repositories or (host.DATA / host.ARCHIVE_HOLD_FILE).exists():
             self.error = ""
             return
-        repo, primary = Repo(self.number, host.own_stanza()), bool(status and status.primary)
+        repo = Repo(self.number, host.own_stanza())
+        primary = bool(status and status.primary)
         try:
             self.sync(repo, primary=primary)
         except AgentError as error:
@@ -102,7 +103,8 @@ class Uploader:
                 return
             # In this order: a file that leaves the primary's queue meanwhile is in the archive
             current, queue = connection.execute(_PRIMARY_QUEUE).fetchall()[0]
-            queued, archived = set(queue), repo.find_archived_files(each.name for each in (*ready, *spooled))
+            queued = set(queue)
+            archived = repo.find_archived_files(each.name for each in (*ready, *spooled))
             for batch in in_batches([each for each in spooled if each.name not in queued]):
                 connection.execute("select")  # raises if the lock went away with the primary
                 _upload_spooled(repo, batch, archived, current)
@@ -192,7 +194,9 @@ def flush() -> None:
 
 def repair_conflicts() -> ArchiveRepair:
     """Move archived segments that differ from the primary's to this host; the uploader then replaces them."""
-    spool, segments, on_server = Spool(host.own_stanza()), set[str](), []
+    spool = Spool(host.own_stanza())
+    segments = set[str]()
+    on_server = []
     ready = {each.name: each for each in ready_files(host.DATA) if is_segment(each.name)}
     for repo in repos():
         archived = repo.find_archived_files(ready)
@@ -216,7 +220,8 @@ def repair_conflicts() -> ArchiveRepair:
 
 def clean_spool() -> None:
     """Remove what every repository has, and what has expired."""
-    settings, spool = host.settings(), Spool(host.own_stanza())
+    settings = host.settings()
+    spool = Spool(host.own_stanza())
     for path in spool.files():
         if all(spool.is_stored(path.name, number + 1) for number in range(settings.repositories)):
             path.unlink(missing_ok=True)

@@ -28,14 +28,17 @@ class WalFeeder:
     """
 
     def __init__(self, sources: WalSources, history: History, start_lsn: int) -> None:
-        self._sources, self._history, self._size = sources, history, sources.catalog.segment_size
+        self._sources = sources
+        self._history = history
+        self._size = sources.catalog.segment_size
         self._numbers = range(
             start_lsn // self._size, sources.catalog.first_missing_segment(history, start_lsn)
         )
         self._downloads: dict[int, Future[Path]] = {}
         self._prefetch = wal_processes()
         self._finished = threading.Event()
-        self.percent, self.error = 0.0, ""
+        self.percent = 0.0
+        self.error = ""
 
     @contextmanager
     def serve_restore_command(self, directory: Path) -> Iterator[str]:
@@ -80,7 +83,8 @@ class WalFeeder:
         return error is None
 
     def _download(self, path: Path) -> Path:
-        deadline, reachable = time.monotonic() + OUTAGE_TIMEOUT, False
+        deadline = time.monotonic() + OUTAGE_TIMEOUT
+        reachable = False
         while True:
             try:
                 self._sources.fetch(path.name, path)

@@ -77,7 +77,8 @@ def transfer(
     source: Server, target: Server, database: str, snapshot: str, owner: str | None, jobs: int
 ) -> None:
     """Fill the target's empty `database`. With an `owner`, that role owns everything, and there are no grants."""
-    copy, extensions = target.database(database), dict(source.main.rows(_EXTENSIONS))
+    copy = target.database(database)
+    extensions = dict(source.main.rows(_EXTENSIONS))
     dump = ["pg_dump", f"--dbname={source.conninfo(source.main.database)}", *_DUMP_OPTIONS]
     dump += [f"--snapshot={snapshot}", "--format=custom", f"--exclude-schema={IMPORT}"]
     restore = ["pg_restore", *_RESTORE_OPTIONS]

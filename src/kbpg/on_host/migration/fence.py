@@ -44,7 +44,8 @@ def fence(server: Server) -> None:
     if is_fenced(server):
         return
     limits = dict(server.main.rows("select datname, datconnlimit from pg_database"))
-    read_only, statements = database_settings(server.main, READ_ONLY), list[Composable]()
+    read_only = database_settings(server.main, READ_ONLY)
+    statements = list[Composable]()
     for name in list_databases(server):
         before = json.dumps([limits[name], read_only.get(name)])
         statements += [

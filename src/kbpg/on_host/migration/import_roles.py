@@ -67,7 +67,8 @@ class RoleImport:
     """The roles of the source's database. Those that this cluster already has are used as they are."""
 
     def __init__(self, source: SqlConnection, target: SqlConnection) -> None:
-        self._source, self._target = source, target
+        self._source = source
+        self._target = target
         theirs, self._ours = _read_roles(source), _read_roles(target)
         self._used = {name: theirs[name] for name in sorted(source.column(_USED))}
         self._existing = self._used.keys() & self._ours.keys() - {*provisional_roles(target)}
@@ -170,7 +171,8 @@ class RoleImport:
 
     def final_statements(self, database: str) -> Iterator[str]:
         """Yield the statements that give the roles their access to the copy, and their settings in it."""
-        quote, copy = self._target.format, Identifier(database)
+        quote = self._target.format
+        copy = Identifier(database)
         held = (
             "select name, privilege from unnest({}::name[]) name, unnest('{{connect,temporary,create}}'::text[])"
             " privilege where has_database_privilege(name, current_database(), privilege)"

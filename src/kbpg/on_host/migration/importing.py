@@ -77,7 +77,9 @@ class Import:
         self.discard_copy()
         self.clean_source()
         self._create_staging_database()
-        source, staging, result = self.source.main, self.target.database(STAGING), "following"
+        source = self.source.main
+        staging = self.target.database(STAGING)
+        result = "following"
         if self.slot:
             table_triggers.block_truncate(source, IMPORT)
             replication.publish(source, IMPORT, list_relations(source, extensions=False))
@@ -131,7 +133,8 @@ class Import:
             roles.copy()
 
     def _transfer(self, snapshot: str, expressions: list[str], jobs: int) -> None:
-        source, staging = self.source.main, self.target.database(STAGING)
+        source = self.source.main
+        staging = self.target.database(STAGING)
         owner = None if self.keep_roles else self._owner()
         self._copy_roles()
         dump.transfer(self.source, self.target, STAGING, snapshot, owner, jobs)
@@ -141,7 +144,8 @@ class Import:
         schema.record_expressions(staging, IMPORT, expressions + schema.list_expressions(staging, IMPORT))
 
     def _record_final_statements(self) -> None:
-        source, staging = self.source.main, self.target.database(STAGING)
+        source = self.source.main
+        staging = self.target.database(STAGING)
         statements = list(replication.former_identities(source, IMPORT).values())
         if self.keep_roles:
             self._copy_roles()
@@ -157,7 +161,8 @@ class Import:
 
     def _copy_extension_data(self) -> None:
         """These tables belong to a superuser, so the source's user cannot publish them."""
-        source, staging = self.source.main, self.target.database(STAGING)
+        source = self.source.main
+        staging = self.target.database(STAGING)
         if conditions := extension_data(source):
             with staging.connection.transaction():
                 for name, condition in conditions.items():
@@ -166,7 +171,8 @@ class Import:
 
     def _complete_earlier_copy(self) -> None:
         """A kbpg that recorded no expressions omitted schema comments, and restored the identities at the cutover."""
-        source, staging = self.source.main, self.target.database(STAGING)
+        source = self.source.main
+        staging = self.target.database(STAGING)
         query = (
             "select nspname, obj_description(oid, 'pg_namespace') from pg_namespace where nspname !~ '^pg_'"
         )
@@ -261,7 +267,8 @@ class Import:
     def replace_target(self) -> None:
         """Give the copy the target database's name, in one transaction. The empty database is kept until the end."""
         self._require_empty_target()
-        main, into = self.target.main, Identifier(self.into)
+        main = self.target.main
+        into = Identifier(self.into)
         limit = main.value("select datconnlimit from pg_database where datname = {}", self.into)
         main.run("alter database {} allow_connections false", into)
         try:

@@ -53,7 +53,8 @@ def _is_equal(source: SqlConnection, target: SqlConnection, view: Table) -> bool
 def refresh(source: SqlConnection, target: SqlConnection) -> list[str]:
     """Refresh the views that differ, and return those that still do. Raises `AgentError` if a refresh fails."""
     views = {each.name: each for each in list_relations(source, "m")}
-    graph, has_functions = TopologicalSorter[str](dict.fromkeys(views, ())), False
+    graph = TopologicalSorter[str](dict.fromkeys(views, ()))
+    has_functions = False
     for name, used, is_function in source.rows(_DEPENDENCIES):
         graph.add(name, used)
         has_functions |= is_function
@@ -68,7 +69,8 @@ def refresh(source: SqlConnection, target: SqlConnection) -> list[str]:
                 _refresh(source, target, view)
             except psycopg.Error as error:
                 failures.append(f"{view.name}: {error.diag.message_primary or error}")
-        before, pending = pending, [each for each in pending if not _is_equal(source, target, each)]
+        before = pending
+        pending = [each for each in pending if not _is_equal(source, target, each)]
         # A function can hide a dependency on a view that was refreshed later
         if pending == before or not (has_functions or failures):
             break

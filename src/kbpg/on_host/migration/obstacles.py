@@ -217,7 +217,8 @@ def import_obstacles(
     source: Server, target: Server, into: str, mode: str, image: Image, *, keep_roles: bool = False
 ) -> Iterator[Obstacle]:
     database = source.parameters["dbname"]
-    theirs, ours = source.main.major, target.main.major
+    theirs = source.main.major
+    ours = target.main.major
     if not OLDEST_SOURCE <= theirs <= ours:
         fix = f"upgrade {'the source' if theirs < OLDEST_SOURCE else 'this cluster'} first"
         yield Obstacle(
@@ -263,7 +264,8 @@ def _collations(source: SqlConnection, target: SqlConnection, database: str) -> 
         "select coalesce(to_jsonb(d) ->> 'datlocale', to_jsonb(d) ->> 'daticulocale', datcollate)"
         " from pg_database d where datname = current_database()"
     )
-    before, after = source.value(default), target.value(default)
+    before = source.value(default)
+    after = target.value(default)
     if before.lower().replace("-", "") != after.lower().replace("-", ""):
         fix = "to keep it, import into a database with that locale in the inventory"
         yield Obstacle(

@@ -51,7 +51,8 @@ def copy_roles(source: Server, target: Server) -> None:
             verb = "alter" if name in found else "create"
             statement = f"{verb} role {{}} {flags} connection limit {{}} password {{}} valid until {{}}"
             target.main.run(statement, Identifier(name), *row[8:])
-    granted, present = source.main.rows(_MEMBERSHIPS), target.main.rows(_MEMBERSHIPS)
+    granted = source.main.rows(_MEMBERSHIPS)
+    present = target.main.rows(_MEMBERSHIPS)
     for row in (each for each in present if each not in granted):
         target.main.run("revoke {} from {} granted by {} cascade", *map(Identifier, row[:3]))
     present = target.main.rows(_MEMBERSHIPS)

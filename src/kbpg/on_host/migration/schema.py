@@ -279,7 +279,8 @@ def compare(
     catalogs = _comparable_columns(source, target, owners=owners)
     if name == IMPORT:
         del catalogs["pg_seclabel"]
-    differences, unknown = dict[str, str](), list[str]()
+    differences = dict[str, str]()
+    unknown = list[str]()
     # The objects themselves come before their parts
     for table in sorted(catalogs, key=lambda each: _CATALOGS.get(each, Catalog()).address != Catalog.address):
         ours, theirs = on_each((source, target), _read, name, table, catalogs[table])
@@ -307,7 +308,8 @@ class Fingerprint:
         columns = session.rows(_COLUMNS, f"^({_MAINTAINED})")
         parts = []
         for table in sorted({row[0] for row in columns}):
-            catalog, version = _CATALOGS.get(table, Catalog()), "t.xmin"
+            catalog = _CATALOGS.get(table, Catalog())
+            version = "t.xmin"
             if table == "pg_class":  # TRUNCATE and REFRESH update its rows
                 version = ", ".join(column for each, column, _ in columns if each == table)
             hashed = f'hashtextextended(row({catalog.address}, {version})::text collate "C", 0)'

@@ -46,7 +46,8 @@ def dependent_functions(session: SqlConnection, *, in_views: bool) -> list[str]:
     user_names = {
         pattern: {*session.column(_USER_NAMES.format(*key))} for key, pattern in _REFERENCES.items()
     }
-    reached, found = [oid for oid, (*_, is_used) in functions.items() if is_used], []
+    reached = [oid for oid, (*_, is_used) in functions.items() if is_used]
+    found = []
     for oid in reached:
         signature, _, body, calls, _ = functions[oid]
         if any(_names(pattern, body) & names for pattern, names in user_names.items()):

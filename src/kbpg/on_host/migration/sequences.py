@@ -16,7 +16,8 @@ class SequenceCopy:
     """Copies all sequences at first, and afterwards only those that have changed, so that a cutover is short."""
 
     def __init__(self, source: SqlConnection, target: SqlConnection, *, extensions: bool) -> None:
-        self._source, self._target = source, target
+        self._source = source
+        self._target = target
         wanted = {each.name for each in list_relations(source, "S", extensions=extensions)}
         wanted.update(extension_data(source))
         self._names = [each.name for each in list_relations(source, "S") if each.name in wanted]

@@ -82,7 +82,8 @@ class SqlConnection:
     def __init__(self, connection: psycopg.Connection[Any], *, is_external: bool) -> None:
         self.connection = connection
         self.is_external = is_external
-        self.database, self.major = connection.info.dbname, connection.info.server_version // 10000
+        self.database = connection.info.dbname
+        self.major = connection.info.server_version // 10000
         self._prepared = 0
 
     def format(self, statement: str, *values: Any) -> str:

@@ -129,7 +129,8 @@ def _offline_differences(
 
 def verify_snapshot(link: Link, snapshot: SqlConnection, *, skip_checksums: bool = False) -> Verified:
     """Verify an offline copy. `snapshot` is the source's session whose snapshot was copied. Raises `AgentError`."""
-    warnings, count = require_same_schema(link, following=False), None
+    warnings = require_same_schema(link, following=False)
+    count = None
     if not skip_checksums:
         ((_, target),) = link.pairs
         tables = list_relations(snapshot, extensions=False)

@@ -108,7 +108,8 @@ class Fence:
     def enforce(self) -> str | None:
         """Begin, continue or end the fencing, in the HA loop. Return why the node is fenced."""
         node = self._node
-        request, self._request = self._request, None
+        request = self._request
+        self._request = None
         if request and not self.reason and node.is_leader and not (request.automatic and node.is_paused):
             self._begin(request)
         if self.reason:

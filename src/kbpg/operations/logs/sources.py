@@ -80,7 +80,8 @@ def _components(context: Context) -> Iterator[Component]:
 
 
 def _backup_components(context: Context) -> Iterator[Component]:
-    inventory, backup = context.inventory, context.inventory.backup
+    inventory = context.inventory
+    backup = context.inventory.backup
 
     def lacks(key: str) -> str:
         return f"the inventory has no `{key if backup else 'backup:'}`"

@@ -17,7 +17,8 @@ class HostFiles:
     def __init__(self, hosts: Mapping[str, Reader], paths: Iterable[str]) -> None:
         known = FactStore()
         gather(hosts, known, dict.fromkeys(hosts, tuple(map(FileFact, paths))))
-        self._names, self._facts = list(hosts), Facts(known, CLUSTER)
+        self._names = list(hosts)
+        self._facts = Facts(known, CLUSTER)
 
     def on(self, host: str, path: str) -> str | None:
         file = self._facts.get_or_none(FileFact(path), host)

@@ -72,7 +72,8 @@ def arrange_files(
     inventory_path: Path, own: SiteFiles, peer: SiteFiles | None, ssh: Mapping[str, str]
 ) -> RecoveredInventories:
     """`ssh` has the values for `ssh:` that were given on the command line."""
-    directory, name = inventory_path.parent, site_name_in(own.text)
+    directory = inventory_path.parent
+    name = site_name_in(own.text)
     if name is None:
         found = RecoveredInventories(inventory_path)
         _Site(directory, own, inventory_path).add_to(found, ssh)
@@ -117,7 +118,8 @@ class _Site:
         found.texts |= texts
 
     def _relocate(self, text: str, file: Path, found: RecoveredInventories) -> str:
-        root, values = parse_yaml(text)[0], dict[Loc, str | None]()
+        root = parse_yaml(text)[0]
+        values = dict[Loc, str | None]()
         for loc, old in local_paths(root).items():
             if target := self._new_location(loc, root, file):
                 values[loc] = os.path.relpath(target, file.parent)

@@ -68,7 +68,8 @@ class _Copy:
 
 
 def recover_named_files(inventory: Inventory, hosts: Mapping[str, Reader]) -> RecoveredFiles:
-    copies, found = list(_named_files(inventory)), RecoveredFiles()
+    copies = list(_named_files(inventory))
+    found = RecoveredFiles()
     files = HostFiles(hosts, {each.remote for each in copies})
     for each in copies:
         found.add(each, files, inventory)
@@ -76,7 +77,8 @@ def recover_named_files(inventory: Inventory, hosts: Mapping[str, Reader]) -> Re
 
 
 def _named_files(inventory: Inventory) -> Iterator[_Copy]:
-    paths, resolve = Layout(inventory.cluster.base_dir), inventory.resolve_path
+    paths = Layout(inventory.cluster.base_dir)
+    resolve = inventory.resolve_path
     for repository in inventory.backup.repositories if inventory.backup else ():
         for key, name in (("key", repository.key), ("ca", repository.ca)):
             if name:
@@ -111,7 +113,8 @@ def _named_files(inventory: Inventory) -> Iterator[_Copy]:
 
 def recover_certificates(inventory: Inventory, hosts: Mapping[str, Reader]) -> RecoveredFiles:
     """Return the CA's certificate, and each reachable host's certificate and key."""
-    paths, directory = Layout(inventory.cluster.base_dir), certificate_directory(inventory)
+    paths = Layout(inventory.cluster.base_dir)
+    directory = certificate_directory(inventory)
     on_db, on_proxy = (f"{each}/{TLS_DIRECTORY}" for each in (paths.patroni_dir, paths.pgbouncer_dir))
     names = (CA_FILE, FORMER_CA_ON_HOST, CERTIFICATE, KEY)
     files = HostFiles(hosts, [f"{place}/{name}" for place in (on_db, on_proxy) for name in names])

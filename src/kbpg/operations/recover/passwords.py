@@ -49,7 +49,8 @@ class RecoveredPasswords:
 def recover_passwords(
     inventory: Inventory, hosts: Mapping[str, Writer], record: AppliedRecord, capabilities: Capabilities
 ) -> RecoveredPasswords:
-    cluster, found = inventory.cluster, RecoveredPasswords()
+    cluster = inventory.cluster
+    found = RecoveredPasswords()
     copies = read_secrets_by_host(inventory, hosts, capabilities).secrets
     for host, password in _metrics_passwords(inventory, hosts).items():
         copies.setdefault(host, {})[role_password_name(METRICS_ROLE)] = password

@@ -40,7 +40,8 @@ def reconstruct_peer(inventory: Inventory, own: SiteFiles, hosts: Mapping[str, R
     if not site:
         return None
     names = {address: name for name, address in _SERVER_LINE.findall(files.most_common(haproxy) or "")}
-    db, proxies = site["peer_db"].split(), site["peer_proxies"].split()
+    db = site["peer_db"].split()
+    proxies = site["peer_proxies"].split()
     entrances = _entrances_of_peer(inventory, files.most_common(certificate) or "")
     names |= dict(zip(proxies, entrances.dns, strict=False))
     shared = [each for each in map(str, entrances.addresses) if each not in proxies]

@@ -62,7 +62,8 @@ class PoolerCanPresentCertificate(Requirement):
     id = "access rules:pgbouncer"
 
     def __init__(self, context: Context, *, adopting: bool) -> None:
-        self._ini, self._adopting = FileFact(f"{host_paths(context).pgbouncer_dir}/pgbouncer.ini"), adopting
+        self._ini = FileFact(f"{host_paths(context).pgbouncer_dir}/pgbouncer.ini")
+        self._adopting = adopting
         self._roles = ", ".join(role.name for role in access_rules.pooler_only_roles(context.inventory))
         self.facts = (self._ini,)
 
@@ -105,7 +106,9 @@ class ImageSupportsLdap(Requirement):
     id = "ldap support"
 
     def __init__(self, image: str, inputs: str, major: int) -> None:
-        self._inputs, self._built, self._fact = inputs, ImagesFact((image,)), LdapSupportFact(image, major)
+        self._inputs = inputs
+        self._built = ImagesFact((image,))
+        self._fact = LdapSupportFact(image, major)
         self.facts = (self._built, self._fact)
 
     def problem(self, facts: Facts) -> list[str]:

@@ -86,15 +86,16 @@ class NoAccidentalAdmission(Requirement):
 
     def __init__(self, context: Context, *, adopting: bool) -> None:
         paths = host_paths(context)
-        self._context, self._adopting = context, adopting
-        self._firewall, self._pg_hba = firewall.RulesFact(), PgHbaFact(f"{paths.pgdata}/pg_hba.conf")
+        self._context = context
+        self._adopting = adopting
+        self._firewall = firewall.RulesFact()
+        self._pg_hba = PgHbaFact(f"{paths.pgdata}/pg_hba.conf")
         self._ini = FileFact(f"{paths.pgbouncer_dir}/pgbouncer.ini")
         self._pooler_hba = FileFact(f"{paths.pgbouncer_dir}/hba.conf")
-        self._node, self._roles = (
-            NodeFact(context.inventory.ports.patroni),
-            RolesFact(context.superuser_login()),
-        )
-        self._attributes, self._lookup = role_attributes_fact(context), auth_function_fact(context)
+        self._node = NodeFact(context.inventory.ports.patroni)
+        self._roles = RolesFact(context.superuser_login())
+        self._attributes = role_attributes_fact(context)
+        self._lookup = auth_function_fact(context)
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         of_roles = (self._node, self._roles, self._attributes, self._lookup)
@@ -140,7 +141,8 @@ class NoAccidentalAdmission(Requirement):
     # --- Routes ---
 
     def _transitions(self, facts: Facts) -> Iterator[Transition]:
-        inventory, ports = self._context.inventory, self._context.inventory.ports
+        inventory = self._context.inventory
+        ports = self._context.inventory.ports
         old_roles, new_roles = self._read_roles(facts)
         tls = TlsState(inventory.tls.mode)
         desired = _as_read(access_rules.pg_hba_records(inventory, tls.hba_record_type))
@@ -288,7 +290,8 @@ class NoAdmissionOutsideLimit(NoAccidentalAdmission):
 
 def _desired_roles(inventory: Inventory, present: Roles, groups: Mapping[str, Sequence[str]]) -> Roles:
     """Return the roles after step 05, which leaves alone those that the inventory does not list."""
-    desired, groups = {**present, UNNAMED: LoginRole()}, dict(groups)
+    desired = {**present, UNNAMED: LoginRole()}
+    groups = dict(groups)
     for role in inventory.roles:
         desired.pop(role.name, None)
         if role.login:
@@ -308,7 +311,8 @@ def _as_read(records: Iterable[HbaRecord]) -> tuple[HbaRecord, ...]:
 
 
 def _desired_pooler(inventory: Inventory) -> Pooler:
-    tls, records = TlsState(inventory.tls.mode), _as_read(access_rules.pgbouncer_records(inventory))
+    tls = TlsState(inventory.tls.mode)
+    records = _as_read(access_rules.pgbouncer_records(inventory))
     return _pooler(records, tls.pgbouncer_client_sslmode, tls.pgbouncer_server_sslmode)
 
 

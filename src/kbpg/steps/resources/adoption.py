@@ -51,8 +51,11 @@ class AdoptionCheck:
     """Decides from facts that were already gathered whether a cluster can be adopted. Does no I/O."""
 
     def __init__(self, context: Context, facts: Facts) -> None:
-        self.context, self.facts = context, facts
-        paths, ports, login = host_paths(context), context.inventory.ports, context.superuser_login()
+        self.context = context
+        self.facts = facts
+        paths = host_paths(context)
+        ports = context.inventory.ports
+        login = context.superuser_login()
         self._data_mount_path, self._pgdata = paths.data_mount, paths.pgdata
         self._node_fact = NodeFact(ports.patroni)
         self._raft_fact = RaftFact(ports.raft, context.credentials.raft_password)
@@ -151,7 +154,8 @@ class AdoptionCheck:
         if why or (rows and to_host_path(container, inside) != self._pgdata):
             actual = why or to_host_path(container, inside) or inside
             yield f"PostgreSQL must use the data directory {self._pgdata}; found: {actual}"
-        files, raft = self.facts.get_or_none(self._raft_files_fact, host), self._raft_files_fact.path
+        files = self.facts.get_or_none(self._raft_files_fact, host)
+        raft = self._raft_files_fact.path
         if files and not any(directory_contains(source, raft) for source in mount_sources(container)):
             yield f"{raft} contains files that the container does not use: move them elsewhere"
 
@@ -280,7 +284,8 @@ class AdoptedClusterRecord(HostClaim):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._node, self._hosts = NodeFact(context.inventory.ports.patroni), context.db_names
+        self._node = NodeFact(context.inventory.ports.patroni)
+        self._hosts = context.db_names
         self._data = DataFact(host_paths(context).data_mount)
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
@@ -314,7 +319,8 @@ class AdoptedClusterRecord(HostClaim):
         facts = runtime.refresh_facts(asked | {runtime.place: (self._data, self._node)})
         wanted = self.want(facts)
         assert isinstance(wanted, Mapping)  # noqa: S101 (`want` above)
-        here, identifier = facts.get(self._data), str(wanted["system_identifier"])
+        here = facts.get(self._data)
+        identifier = str(wanted["system_identifier"])
         if here.present and here.system_identifier != identifier:
             raise Refused(
                 f"the data directory has system identifier {here.system_identifier}, expected {identifier}"
@@ -348,7 +354,8 @@ class SavedOriginalConfiguration(Resource):
 
     def __init__(self, context: Context, container: str, directory: str) -> None:
         self._kept = f"{host_paths(context).state_dir}/before-adoption"
-        self._container, self._directory = container, directory
+        self._container = container
+        self._directory = directory
         self._last = f"{container}.json"  # written last: if it is missing, the copy may be incomplete
         self._containers = ContainersFact((container,))
         self._there = ListingFact(self._kept)
@@ -403,7 +410,8 @@ class SwitchoverPrerequisites(Resource):
     def __init__(self, context: Context) -> None:
         ports, timers = context.inventory.ports, context.inventory.timers
         self._context = context
-        self._node, self._config = NodeFact(ports.patroni), ConfigFact(ports.patroni)
+        self._node = NodeFact(ports.patroni)
+        self._config = ConfigFact(ports.patroni)
         self._timers = {
             "loop_wait": timers.loop_wait,
             "retry_timeout": timers.retry_timeout,

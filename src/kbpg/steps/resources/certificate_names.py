@@ -42,7 +42,8 @@ def find_old_host_names(inventory: Inventory, text: str) -> dict[str, str]:
     hosts = {str(host.address): host.name for host in inventory.db}
     found: dict[str, str] = {}
     for _, server, address, rest in SERVER_LINE.findall(text):
-        host, checked = hosts.get(address), _VERIFYHOST.search(rest)
+        host = hosts.get(address)
+        checked = _VERIFYHOST.search(rest)
         names = {server.removesuffix(OLD_SUFFIX), *([checked[1]] if checked else [])}
         if host and names != {host}:
             found[host] = next(name for name in sorted(names) if name != host)
@@ -73,11 +74,13 @@ class HaproxyServerNames(Resource):
     loads = True
 
     def __init__(self, context: Context, reload: Callable[[Runtime], None]) -> None:
-        self._inventory, self._reload = context.inventory, reload
+        self._inventory = context.inventory
+        self._reload = reload
         self._file = FileFact(haproxy_config_path(context))
         self._marker = FileFact(host_paths(context).loaded_config_marker(HAPROXY))
         self.facts = (PROXY_CONTAINERS, self._file, self._marker)
-        self.writes, self.marker = (self._file.path,), self._marker.path
+        self.writes = (self._file.path,)
+        self.marker = self._marker.path
 
     def _haproxy_config_text(self, facts: Facts) -> str:
         """Return the configuration file of the running HAProxy; "" if none is running."""
@@ -127,7 +130,8 @@ class HaproxyServerNames(Resource):
 
 def refuse_partial_run_during_rename(context: Context, hosts: Mapping[str, Reader], part: str) -> None:
     """Raise `Refused` while db hosts are being renamed: only a full run updates them and HAProxy in order."""
-    known, file = FactStore(), FileFact(haproxy_config_path(context))
+    known = FactStore()
+    file = FileFact(haproxy_config_path(context))
     gather(hosts, known, dict.fromkeys((name for name in context.proxy_names if name in hosts), (file,)))
     for proxy in context.proxy_names:
         found = Facts(known, proxy).get_or_none(file)

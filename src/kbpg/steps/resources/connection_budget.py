@@ -73,7 +73,9 @@ class DirectLimit(File):
     """The file that templates/haproxy/direct.lua reads."""
 
     def __init__(self, context: Context) -> None:
-        self._context, paths, ports = context, host_paths(context), context.inventory.ports
+        self._context = context
+        paths = host_paths(context)
+        ports = context.inventory.ports
         poolers = (LOOPBACK, *(host.address for host in context.inventory.proxies))
         self._clients = DirectClientsFact((ports.primary, ports.replicas), poolers)
         self._config = ConfigFact(ports.patroni)
@@ -91,7 +93,8 @@ class DirectLimit(File):
         )
 
     def _desired(self, facts: Facts) -> Limit:
-        inventory, file = self._context.inventory, facts.get_or_none(self._fact)
+        inventory = self._context.inventory
+        file = facts.get_or_none(self._fact)
         numbers = re.fullmatch(r"limit (\d+)\nbudget (\d+)\n", (file and file.text) or "")
         present = Limit(*map(int, numbers.groups())) if numbers else None
         explicit = inventory.haproxy.max_direct_connections
@@ -109,7 +112,8 @@ class DirectLimit(File):
     def diff(self, change: Change, facts: Facts) -> list[str]:
         if "content" not in change.changed_keys():
             return change.diff_lines()
-        found, in_use = self._desired(facts), self._in_use(facts)
+        found = self._desired(facts)
+        in_use = self._in_use(facts)
         limit = f"at most {found.limit}" if found.limit else "no limit"
         lines = [
             f"direct connections through this proxy: {limit} (haproxy.max_direct_connections); {in_use} in use"

@@ -422,7 +422,8 @@ class Container(Resource):
 
     def __init__(self, spec: ContainerSpec, fact: ContainersFact, config: ContainerConfiguration) -> None:
         self.id = f"container:{spec.name}"
-        self.spec, self.config = spec, config
+        self.spec = spec
+        self.config = config
         self._fact = fact
         self.facts = (fact,)
         self.marker = config.marker
@@ -435,7 +436,8 @@ class Container(Resource):
         found = facts.get(self._fact).get(self.spec.name)
         if not found:
             return ABSENT
-        shown, system = self.spec.actual_state(found), facts.get_or_none(SystemFact())
+        shown = self.spec.actual_state(found)
+        system = facts.get_or_none(SystemFact())
         if system and open_files_limit(found) is None and system.inherited_files < self.spec.open_files:
             return {**shown, "ulimits": f"nofile={system.inherited_files}"}
         return shown
@@ -445,7 +447,8 @@ class Container(Resource):
         return Impact.NONE if down else Impact.RESTART
 
     def fix(self, runtime: Runtime, change: Change) -> None:
-        host, name = runtime.host, self.spec.name
+        host = runtime.host
+        name = self.spec.name
         if change.affects_only("status"):
             verb = {"paused": "unpause", "restarting": "restart"}.get(str(change.found("status")), "start")
             host.run(["docker", verb, name], timeout=self.spec.stop_timeout + 60)
@@ -498,7 +501,8 @@ class RemovedContainers(Resource):
     ) -> None:
         self.id = id_
         self._markers = {name: FileFact(path) for name, path in markers.items()}
-        self._directories, self._parent = tuple(directories), parent
+        self._directories = tuple(directories)
+        self._parent = parent
         self.facts = tuple(self._markers.values())
 
     def want(self, facts: Facts) -> Want:
@@ -565,8 +569,12 @@ class LoadedConfiguration(Resource):
     ) -> None:
         """`reload` loads `files`; `again` loads the previous files during a rollback, if that works differently."""
         self.id = f"loaded:{config.container}"
-        self.config, self._containers, self._reload, self._files = config, fact, reload, tuple(files)
-        self._marker, self._again = FileFact(config.marker), again or reload
+        self.config = config
+        self._containers = fact
+        self._reload = reload
+        self._files = tuple(files)
+        self._marker = FileFact(config.marker)
+        self._again = again or reload
         self.marker = config.marker
         self.facts = (fact, self._marker)
 
@@ -622,7 +630,8 @@ class LoadedBeforeReplacement(LoadedConfiguration):
     def __init__(self, loaded: LoadedConfiguration, container: Container, answers: Fact[object]) -> None:
         super().__init__(loaded.config, loaded._containers, loaded._reload, loaded._files, loaded._again)
         self.id = f"loaded ahead:{self.config.container}"
-        self._container, self._answers = container, answers
+        self._container = container
+        self._answers = answers
         self.facts = (*self.facts, answers)
 
     def have(self, facts: Facts) -> Want:
@@ -685,7 +694,9 @@ class MemoryLimit(Resource):
 
     def __init__(self, spec: ContainerSpec, containers: ContainersFact) -> None:
         self.id = f"memory:{spec.name}"
-        self._spec, self._containers, self._kept = spec, containers, MemoryCgroupFact()
+        self._spec = spec
+        self._containers = containers
+        self._kept = MemoryCgroupFact()
         self.facts = (containers, self._kept)
 
     def want(self, facts: Facts) -> Want:

@@ -44,13 +44,15 @@ class PrimaryResource(Resource):
 
     def __init__(self, context: Context, database: str = "postgres") -> None:
         self._node = NodeFact(context.inventory.ports.patroni)
-        self._future_primary, self._hosts = "", context.db_names
+        self._future_primary = ""
+        self._hosts = context.db_names
         self._login = context.superuser_login(database)
 
     def on_future_primary(self, host: str) -> Self:
         """Return this resource for a writable node that has neither the leader lock nor replicas yet."""
         pinned = copy.copy(self)
-        pinned._future_primary, pinned._hosts = host, [host]
+        pinned._future_primary = host
+        pinned._hosts = [host]
         return pinned
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
@@ -111,7 +113,8 @@ class Role(PrimaryResource):
     ) -> None:
         super().__init__(context)
         self.id = f"role:{name}"
-        self._name, self._password = name, password
+        self._name = name
+        self._password = password
         self._attributes = {"superuser": superuser, "replication": replication}
         self._fact = RolesFact(self._login)
         self.facts = (self._fact,)
@@ -163,7 +166,8 @@ class Database(PrimaryResource):
         super().__init__(context)
         self.id = f"database:{database.name}"
         self._context = context
-        self._name, self._owner = database.name, context.inventory.owner_of(database)
+        self._name = database.name
+        self._owner = context.inventory.owner_of(database)
         self._locale = context.inventory.locale_of(database)
         self._names_locale = database.locale or "locale" in context.inventory.postgresql.model_fields_set
         self.databases = self._fact = databases_fact(context)
@@ -251,7 +255,8 @@ class Schema(PrimaryResource):
     def __init__(self, context: Context, database: str, name: str, owner: str) -> None:
         super().__init__(context, database)
         self.id = f"schema:{database}.{name}"
-        self._name, self._owner = name, owner
+        self._name = name
+        self._owner = owner
         self._fact = schemas_fact(context, database)
         self.facts = (self._fact,)
 
@@ -305,7 +310,8 @@ class Extension(PrimaryResource):
         super().__init__(context, database.name)
         self.id = f"extension:{database.name}.{name}"
         self._owner = context.inventory.owner_of(database)
-        self._name, self._version = name, version
+        self._name = name
+        self._version = version
         self._inventory = context.inventory
         self._fact = extensions_fact(context, database.name)
         self.facts = (self._fact,)
@@ -323,7 +329,8 @@ class Extension(PrimaryResource):
         """Create the extension in schema public, or update it. The server reports one that is not available."""
         from psycopg.sql import SQL, Identifier, Literal
 
-        name, version = Identifier(self._name), Literal(self._version)
+        name = Identifier(self._name)
+        version = Literal(self._version)
         if change.have is not ABSENT:
             self.execute(runtime, SQL("ALTER EXTENSION {} UPDATE TO {}").format(name, version))
             return
@@ -411,7 +418,8 @@ class UnmanagedObjects(PrimaryResource):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._context = context
-        self._roles, self._databases = RolesFact(self._login), databases_fact(context)
+        self._roles = RolesFact(self._login)
+        self._databases = databases_fact(context)
         self.facts = (self._roles, self._databases)
 
     def want(self, facts: Facts) -> Want:
@@ -431,7 +439,8 @@ class UnmanagedObjects(PrimaryResource):
             roles = list(facts.get(self._roles, leader))
         except NotKnown:
             return [], []
-        ours, own = managed_databases(self._context), managed_roles(self._context)
+        ours = managed_databases(self._context)
+        own = managed_roles(self._context)
         return (
             sorted(name for name in names if name not in ours),
             sorted(name for name in roles if name not in own and not name.startswith("pg_")),

@@ -39,7 +39,8 @@ class EtcdMembership:
     """The queries that show which db hosts have etcd's data, and which of them the quorum counts."""
 
     def __init__(self, context: Context) -> None:
-        self.addresses, self.status = member_addresses(context), member_status_fact(context)
+        self.addresses = member_addresses(context)
+        self.status = member_status_fact(context)
         self._store = Etcd(context)
         self._files = self._store.data_fact()
         self._disk = DiskFact(self._store.data_directory)
@@ -247,7 +248,8 @@ class EtcdUser(Resource):
     waits = True
 
     def __init__(self, context: Context) -> None:
-        self._password, self._names = context.credentials.raft_password, context.topology.voters
+        self._password = context.credentials.raft_password
+        self._names = context.topology.voters
         self._login = etcd.PatroniLoginFact(context.inventory.ports.etcd, self._password)
         self.facts = (self._login,)
 
@@ -288,7 +290,8 @@ class NoFormerEtcdUsers(Resource):
     id = "etcd:former users"
 
     def __init__(self, context: Context) -> None:
-        self._context, self._user = context, etcd.patroni_user(context.credentials.raft_password)
+        self._context = context
+        self._user = etcd.patroni_user(context.credentials.raft_password)
         self._file = FileFact(f"{host_paths(context).etcd_data_dir}/only-user")
         self.facts = (self._file,)
 

@@ -42,9 +42,11 @@ class ExternalEtcdKeys(Requirement):
     id = "etcd:keys"
 
     def __init__(self, context: Context) -> None:
-        self._context, self._view = context, ExternalEtcdFact.from_context(context)
+        self._context = context
+        self._view = ExternalEtcdFact.from_context(context)
         inventory = context.inventory
-        self._record, self._data = cluster_record_fact(inventory), data_directory_fact(inventory)
+        self._record = cluster_record_fact(inventory)
+        self._data = data_directory_fact(inventory)
         self._node = patroni_node_fact(inventory)
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
@@ -52,7 +54,8 @@ class ExternalEtcdKeys(Requirement):
         return [(name, fact) for name in context.db_names for fact in wanted]
 
     def problem(self, facts: Facts) -> list[str]:
-        names, prefix = self._context.db_names, self._view.prefix
+        names = self._context.db_names
+        prefix = self._view.prefix
         view = self._usable_view(facts)
         records = (facts.get_or_none(self._record, name) for name in names)
         recorded = {Ownership.from_record(each.text).system_identifier for each in records if each} - {""}

@@ -162,7 +162,9 @@ class Directory(Resource):
 
     def __init__(self, path: str, *, owner: str = "0:0", mode: int = 0o755) -> None:
         self.id = f"directory:{path}"
-        self.path, self.owner, self.mode = path, owner, mode
+        self.path = path
+        self.owner = owner
+        self.mode = mode
         self._fact = DirectoryFact(path)
         self.facts = (self._fact,)
 
@@ -216,10 +218,17 @@ class File(Resource):
         absent: Callable[[Facts], bool] | None = None,
     ) -> None:
         self.id = f"file:{path}"
-        self.path, self._content, self.owner, self.mode = path, content, owner, mode
-        self.secret, self._check, self._impact = secret, check, impact
-        self.writes, self.marker = (path,), marker
-        self._sources, self._absent = tuple(sources), absent
+        self.path = path
+        self._content = content
+        self.owner = owner
+        self.mode = mode
+        self.secret = secret
+        self._check = check
+        self._impact = impact
+        self.writes = (path,)
+        self.marker = marker
+        self._sources = tuple(sources)
+        self._absent = absent
         self._fact = FileFact(path, secret)
         self.facts = (self._fact,)
 

@@ -137,7 +137,8 @@ def _db_port_rules(inventory: Inventory, everywhere: Sequence[Network]) -> tuple
 def _proxy_port_rules(
     inventory: Inventory, host: Host, everywhere: Sequence[Network]
 ) -> tuple[PortRule, ...]:
-    ports, listed = inventory.ports, inventory.prepare.allowed_clients
+    ports = inventory.ports
+    listed = inventory.prepare.allowed_clients
     scrapers = clients = None
     if listed is not None:
         allowed = [*everywhere, *map(ip_network, listed)]
@@ -471,7 +472,8 @@ class FirewallRules(Resource):
     id = "firewall"
 
     def __init__(self, guarded: Sequence[PortRule] | None = None, content: bytes = b"") -> None:
-        self._guarded, self._content = guarded, content
+        self._guarded = guarded
+        self._content = content
         self._fact = RulesFact()
         self.facts = (self._fact,)
 
@@ -617,7 +619,8 @@ class SystemdUnit(Resource):
 
     def __init__(self, name: str, content: bytes | None = None) -> None:
         self.id = f"unit:{name}"
-        self._name, self._content = name, content
+        self._name = name
+        self._content = content
         self._fact = UnitFact(name)
         self.facts = (self._fact,)
 

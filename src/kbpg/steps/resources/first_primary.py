@@ -59,11 +59,16 @@ class StoreLoss:
 
 class StoreInspector:
     def __init__(self, context: Context) -> None:
-        paths, port = host_paths(context), context.inventory.ports.patroni
-        self._context, self._store = context, consensus_store(context)
-        self._config, self._status = ConfigFact(port), self._store.status_fact()
-        self._data, self._record = DataFact(paths.data_mount), FileFact(ownership_record_path(paths.base))
-        self._chosen, self._member_data = FileFact(paths.first_primary_file), self._store.data_fact()
+        paths = host_paths(context)
+        port = context.inventory.ports.patroni
+        self._context = context
+        self._store = consensus_store(context)
+        self._config = ConfigFact(port)
+        self._status = self._store.status_fact()
+        self._data = DataFact(paths.data_mount)
+        self._record = FileFact(ownership_record_path(paths.base))
+        self._chosen = FileFact(paths.first_primary_file)
+        self._member_data = self._store.data_fact()
         facts = (self._config, self._status, self._data, self._record, self._chosen, self._member_data)
         self.facts: FactsByHost = {
             host.name: tuple(filter(None, facts)) for host in context.inventory.topology.voter_hosts
@@ -74,7 +79,8 @@ class StoreInspector:
 
     def find_loss(self, facts: Facts) -> StoreLoss | None:
         nodes = [name for name in self.facts if self._has_node(facts, name)]
-        members, names = consensus_state(facts, self._context), self._context.topology.voters
+        members = consensus_state(facts, self._context)
+        names = self._context.topology.voters
         prefix = key_prefix(self._context.inventory)
         chosen = next(
             (n for n in names if (f := facts.get_or_none(self._chosen, n)) and f.text == prefix), ""
@@ -112,7 +118,8 @@ def choose_first_primary(runtime: Runtime, without: Collection[str] = ()) -> str
 
     Raises `Refused` if another node may be ahead of it, unless that one is in `without`.
     """
-    context, node = runtime.context, NodeFact(runtime.context.inventory.ports.patroni)
+    context = runtime.context
+    node = NodeFact(runtime.context.inventory.ports.patroni)
     _require_all_nodes_listed(runtime)
     facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
     primaries = [n for n in context.db_names if (status := facts.get_or_none(node, n)) and status.is_primary]
@@ -175,7 +182,9 @@ def allow_first_primary(context: Context, host: Writer) -> None:
 
 def prepare_empty_store(runtime: Runtime, chosen: str, *, reset: bool) -> None:
     """Ensure that only `chosen` can get the lock. With `reset`, the members' data is moved aside first."""
-    context, store, when = runtime.context, consensus_store(runtime.context), directory_timestamp()
+    context = runtime.context
+    store = consensus_store(runtime.context)
+    when = directory_timestamp()
     names = [host.name for host in context.inventory.db if host.name in runtime.hosts]
     stopped = _nodes_to_stop(runtime, names, store.nodes_to_stop_for_reset if reset else ())
     parallel_map(lambda name: stop_patroni_container(runtime, name), stopped)
@@ -215,7 +224,8 @@ class FirstPrimary(Resource):
     id = "consensus:first primary"
 
     def __init__(self, context: Context) -> None:
-        self._context, self._inspector = context, StoreInspector(context)
+        self._context = context
+        self._inspector = StoreInspector(context)
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return [(name, fact) for name, facts in self._inspector.facts.items() for fact in facts]
@@ -235,7 +245,8 @@ class FirstPrimary(Resource):
         return consensus_store(self._context).warnings
 
     def fix(self, runtime: Runtime, change: Change) -> None:
-        loss, context = self._inspector.read_loss(runtime), runtime.context
+        loss = self._inspector.read_loss(runtime)
+        context = runtime.context
         if loss is None:
             return
         if loss.lost and (down := [name for name in self._inspector.facts if name not in runtime.hosts]):

@@ -127,7 +127,8 @@ def transitive_members(inventory: Inventory, group: str) -> list[str]:
 
 def table_creator_roles(inventory: Inventory, database: OwnDatabase, schema: str) -> list[str]:
     """Return the roles that may create tables in a schema. They own those tables, so others need grants on them."""
-    owner, place = inventory.owner_of(database), f"{database.name}.{schema}"
+    owner = inventory.owner_of(database)
+    place = f"{database.name}.{schema}"
     granted = [
         role.name
         for role in inventory.roles
@@ -196,7 +197,9 @@ class DatabaseGrant(PrimaryResource):
     def __init__(self, context: Context, role: str, database: str, access: str) -> None:
         super().__init__(context)
         self.id = f"grant:{role} on {database}"
-        self._role, self._database, self._wanted = role, database, DATABASE_PRIVILEGES[access]
+        self._role = role
+        self._database = database
+        self._wanted = DATABASE_PRIVILEGES[access]
         self._context = context
         self._fact = RowsFact(self._login, "database grants", _DATABASE_GRANTS_QUERY)
         self.given = RowsFact(self._login, "database grants by others", _NON_OWNER_DATABASE_GRANTS_QUERY)
@@ -248,7 +251,9 @@ class SchemaGrant(PrimaryResource):
     ) -> None:
         super().__init__(context, database)
         self.id = f"grant:{role} on {database}.{schema}"
-        self._role, self._schema, self._wanted = role, schema, SCHEMA_PRIVILEGES[access]
+        self._role = role
+        self._schema = schema
+        self._wanted = SCHEMA_PRIVILEGES[access]
         self._creators = [name for name in creators if name != role]
         self._context = context
         self._fact = RowsFact(self._login, "grants in schemas", _SCHEMA_GRANTS_QUERY)
@@ -317,7 +322,8 @@ class SchemaGrant(PrimaryResource):
         schema, role = Identifier(self._schema), Identifier(self._role)
         given = [row for row in self.query_primary(runtime, self.given) if row[1] == self._schema]
         passed = self._dependent_grants(given)
-        cascade, on_schema = passed.cascade, self._current_privileges(rows, "schema")
+        cascade = passed.cascade
+        on_schema = self._current_privileges(rows, "schema")
         statements = _grant_and_revoke_statements(
             self._wanted["schema"],
             passed.without_retained("schema", on_schema),
@@ -326,7 +332,8 @@ class SchemaGrant(PrimaryResource):
             cascade=cascade,
         )
         for kind in ("tables", "sequences"):
-            word, kept = SQL(kind.upper()), passed.retained_privileges(kind)
+            word = SQL(kind.upper())
+            kept = passed.retained_privileges(kind)
             held = passed.without_retained(kind, self._count_objects_by_privilege(rows, kind, self._role))
             target = SQL("ON ALL {} IN SCHEMA {}").format(word, schema)
             statements += _grant_and_revoke_statements(
@@ -397,7 +404,8 @@ class OwnerAccess(PrimaryResource):
     def __init__(self, context: Context, database: OwnDatabase) -> None:
         super().__init__(context, database.name)
         inventory = context.inventory
-        self._owner, self._superuser = inventory.owner_of(database), inventory.cluster.superuser
+        self._owner = inventory.owner_of(database)
+        self._superuser = inventory.cluster.superuser
         self.id = f"access:{self._owner} in {database.name}"
         # A new version's privileges are granted when the upgrade to it is finished, and DDL is possible again
         self._major = context.oldest_major
@@ -449,7 +457,8 @@ class OwnerAccess(PrimaryResource):
         from psycopg.sql import SQL, Identifier
 
         statements: list[SQL | Composed] = []
-        owner, made = Identifier(self._owner), self.query_primary(runtime, self.made)
+        owner = Identifier(self._owner)
+        made = self.query_primary(runtime, self.made)
         for name, schema in self._creator_schema_pairs(runtime.facts):
             where = SQL(" IN SCHEMA {}").format(Identifier(schema)) if schema else SQL("")
             for kind, counts_as in self._object_kinds(schema).items():

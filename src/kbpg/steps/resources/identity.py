@@ -104,7 +104,8 @@ class RemovedFile(Resource):
 
     def __init__(self, path: str) -> None:
         self.id = f"removed:{path}"
-        self._path, self._fact = path, FileFact(path)
+        self._path = path
+        self._fact = FileFact(path)
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
@@ -152,7 +153,8 @@ class ClusterRecord(Resource):
 
     def __init__(self, context: Context) -> None:
         self._ports = immutable_ports(context.inventory)
-        self._name, self._names = context.inventory.cluster.name, _cluster_names(context)
+        self._name = context.inventory.cluster.name
+        self._names = _cluster_names(context)
         self._path = ownership_record_path(context.inventory.cluster.base_dir)
         self._fact = FileFact(self._path)
         self.facts = (self._fact,)
@@ -222,7 +224,8 @@ class RecordedSystemIdentifier(ClusterRecord):
 
     def __init__(self, context: Context, node: NodeFact) -> None:
         super().__init__(context)
-        self._node, self._hosts = node, context.db_names
+        self._node = node
+        self._hosts = context.db_names
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return [(place, self._fact), *((host, self._node) for host in self._hosts)]

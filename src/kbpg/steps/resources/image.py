@@ -105,7 +105,8 @@ class ImageSpec:
         with tarfile.open(fileobj=archive, mode="w", format=tarfile.PAX_FORMAT) as tar:
             for name, content in sorted(self.files().items()):
                 info = tarfile.TarInfo(name)
-                info.size, info.mode = len(content), 0o644
+                info.size = len(content)
+                info.mode = 0o644
                 tar.addfile(info, io.BytesIO(content))
         return archive.getvalue()
 
@@ -279,7 +280,8 @@ def choose_build_host(runtime: Runtime, architecture: str) -> Writer:
 
     Raises `KbpgError` if `build.on` names a build host that cannot be used.
     """
-    on, first = runtime.context.inventory.build.on, runtime.context.inventory.db[0].name
+    on = runtime.context.inventory.build.on
+    first = runtime.context.inventory.db[0].name
     own = "" if on == "first_db" else docker_architecture(runtime.controller)
     if own and architecture in ("", own):
         return runtime.controller

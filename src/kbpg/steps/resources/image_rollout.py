@@ -36,7 +36,9 @@ class ImageCheckedRollout(OneNodeAtATime):
         allow_collation_change: bool = False,
     ) -> None:
         super().__init__(context)
-        self._image, self._adopting, self._allow_collation_change = image, adopting, allow_collation_change
+        self._image = image
+        self._adopting = adopting
+        self._allow_collation_change = allow_collation_change
         self._checked = False
         self._working: Mapping[str, Any] | None = None
 
@@ -45,10 +47,8 @@ class ImageCheckedRollout(OneNodeAtATime):
         if not self._checked:
             self.check_image(runtime)
             self._checked = True
-        status, containers = (
-            runtime.facts.get_or_none(self._node),
-            runtime.facts.get_or_none(DB_CONTAINERS) or {},
-        )
+        status = runtime.facts.get_or_none(self._node)
+        containers = runtime.facts.get_or_none(DB_CONTAINERS) or {}
         self._working = containers.get(PATRONI) if status and status.is_running else None
         super().before_change(runtime, impact)
 

@@ -83,7 +83,8 @@ class ImageLocales(Resource):
     id = "locales"
 
     def __init__(self, image: str, inputs: str, names: Iterable[str]) -> None:
-        self._image, self._inputs = image, inputs
+        self._image = image
+        self._inputs = inputs
         self._built = ImagesFact((image,))
         self._fact = LocalesFact(image, tuple(names))
         self.facts = (self._built, self._fact)

@@ -47,7 +47,8 @@ def _as_config(parameters: Mapping[str, Any]) -> dict[str, Any]:
 
 def _await_running(runtime: Runtime, hosts: Collection[str], seconds: float) -> list[str]:
     """Wait for a primary, and for PostgreSQL to run on `hosts`. Return those on which it does."""
-    node, names = NodeFact(runtime.context.inventory.ports.patroni), runtime.context.db_names
+    node = NodeFact(runtime.context.inventory.ports.patroni)
+    names = runtime.context.db_names
     for _ in poll_while_advancing(runtime, hosts, seconds):
         facts = runtime.refresh_facts(dict.fromkeys(names, (node,)))
         statuses = {name: found for name in names if (found := facts.get_or_none(node, name))}
@@ -148,7 +149,8 @@ class StartupParameters(DynamicConfig):
         patch = self.corrections(facts, everything=bool(errors))
         if not patch:
             return False
-        certain, before = self.corrections(facts, everything=False), _parameters(self._current_config(facts))
+        certain = self.corrections(facts, everything=False)
+        before = _parameters(self._current_config(facts))
         for name, error in errors.items():
             runtime.say(f"{name}: {error}")
         runtime.say(f"correcting {', '.join(patch)}")
@@ -208,7 +210,8 @@ class StartupParameters(DynamicConfig):
 
     def _disable_alter_system_settings(self, runtime: Runtime, names: Sequence[str]) -> None:
         """Comment them out on every node that has not applied them either."""
-        path, facts = f"{host_paths(self._context).pgdata}/postgresql.auto.conf", self._refresh(runtime)
+        path = f"{host_paths(self._context).pgdata}/postgresql.auto.conf"
+        facts = self._refresh(runtime)
         for host in self._context.db_names:
             own = [row[0] for row in facts.get_or_none(self._unapplied, host) or () if row[3]]
             if pattern := "|".join(re.escape(name) for name in names if host == runtime.place or name in own):

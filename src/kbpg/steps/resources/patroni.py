@@ -87,7 +87,8 @@ class PrimarySettings:
     def __init__(self, context: Context) -> None:
         ports = context.inventory.ports
         self._hosts = context.db_names
-        self._node, self._config = NodeFact(ports.patroni), ConfigFact(ports.patroni)
+        self._node = NodeFact(ports.patroni)
+        self._config = ConfigFact(ports.patroni)
         query = "select name, setting from pg_catalog.pg_settings where context = 'postmaster'"
         self.settings = RowsFact(context.superuser_login(), "postmaster settings", query, live=True)
         self.facts: tuple[Fact[object], ...] = (self._node, self._config, self.settings)
@@ -197,7 +198,8 @@ def desired_configuration(
     `present` is the current configuration, if the cluster exists: a sufficient `max_connections` is kept. While a
     host that `--host` excludes is unreachable, the smallest host is unknown, so settings derived from it are kept.
     """
-    inventory, away = context.inventory, _unreachable_excluded_hosts(context, facts) if present else []
+    inventory = context.inventory
+    away = _unreachable_excluded_hosts(context, facts) if present else []
     hardware = minimum_hardware(
         facts, [name for name in context.topology.with_shared_sizing if name not in away]
     )
@@ -322,7 +324,8 @@ class DynamicConfig(Resource):
     def __init__(self, context: Context) -> None:
         ports = context.inventory.ports
         self._context = context
-        self._node, self._config = NodeFact(ports.patroni), ConfigFact(ports.patroni)
+        self._node = NodeFact(ports.patroni)
+        self._config = ConfigFact(ports.patroni)
         query = "select pg_conf_load_time()::text, exists (select from pg_settings where pending_restart)"
         self._load = RowsFact(context.superuser_login(), "configuration load", query, live=True)
         self._leader = PrimarySettings(context)
@@ -350,11 +353,13 @@ class DynamicConfig(Resource):
             if self._context.db_names_outside_limit:
                 raise
             present = None  # no primary yet, but the desired configuration can still be computed
-        desired, inventory = desired_configuration(self._context, facts, present), self._context.inventory
+        desired = desired_configuration(self._context, facts, present)
+        inventory = self._context.inventory
         if (
             inventory.site
         ):  # either site may be the standby, which cannot run with lower limits than the source
-            parameters, in_force = desired["postgresql"]["parameters"], self._leader.current_values(facts)
+            parameters = desired["postgresql"]["parameters"]
+            in_force = self._leader.current_values(facts)
             parameters |= {
                 name: int(in_force[name]) for name in compare_standby_limits(in_force, parameters).shrinks
             }
@@ -419,7 +424,8 @@ class DynamicConfig(Resource):
         """PATCH the difference, then wait until every node has applied it."""
         names = self._context.db_names
         leader = primary_from_facts(runtime.facts, self._node, names)
-        current, desired = self._current_config(runtime.facts), self._desired_config(runtime.facts)
+        current = self._current_config(runtime.facts)
+        desired = self._desired_config(runtime.facts)
         require_safe_preload_change(
             runtime, leader, preloaded_libraries(current), preloaded_libraries(desired)
         )
@@ -440,7 +446,8 @@ class DynamicConfig(Resource):
 
     def _send_patch(self, runtime: Runtime, body: Mapping[str, Any]) -> None:
         leader = self._config_host(runtime.facts)
-        previous, before = runtime.facts.get(self._config, leader), self._read_config_load_times(runtime)
+        previous = runtime.facts.get(self._config, leader)
+        before = self._read_config_load_times(runtime)
         patch_dynamic_config(runtime, leader, body)
         if "parameters" in body.get("postgresql", ()):
             self._wait_for_reload(runtime, before)
@@ -597,7 +604,8 @@ class NotPaused(Requirement):
 
     def __init__(self, context: Context) -> None:
         port = context.inventory.ports.patroni
-        self._node, self._config = NodeFact(port), ConfigFact(port)
+        self._node = NodeFact(port)
+        self._config = ConfigFact(port)
         self.facts = (self._node, self._config)
 
     def problem(self, facts: Facts) -> list[str]:

@@ -42,10 +42,8 @@ class NoRejectedServerConnections(Resource):
     def __init__(self, context: Context) -> None:
         self._context = context
         self._pools = OpenPoolsFact(pgbouncer.console_login(context))
-        self._node, self._attributes = (
-            NodeFact(context.inventory.ports.patroni),
-            role_attributes_fact(context),
-        )
+        self._node = NodeFact(context.inventory.ports.patroni)
+        self._attributes = role_attributes_fact(context)
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         yield place, self._pools
@@ -55,11 +53,13 @@ class NoRejectedServerConnections(Resource):
         return {"rejected by pg_hba.conf": "none"}
 
     def have(self, facts: Facts) -> Want:
-        context, inventory = self._context, self._context.inventory
+        context = self._context
+        inventory = self._context.inventory
         primary = primary_from_facts(facts, self._node, context.db_names)
         groups = {row[0]: row[6] for row in facts.get(self._attributes, primary)}
         records = access_rules.pg_hba_records(inventory, context.tls.hba_record_type)
-        databases, address = access_rules.pooled_databases(inventory), inventory.host(facts.here).address
+        databases = access_rules.pooled_databases(inventory)
+        address = inventory.host(facts.here).address
 
         def is_admitted(pool: Pool) -> bool:
             database = databases.get(pool.database, pool.database)

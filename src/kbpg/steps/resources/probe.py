@@ -37,10 +37,13 @@ class Probe(Resource):
         follows_nodes: bool = False,
     ) -> None:
         self.id = f"probe:{name}"
-        self._wanted, self._see, self._sources = wanted, see, tuple(sources)
+        self._wanted = wanted
+        self._see = see
+        self._sources = tuple(sources)
         self._deadline = deadline
         self._follows_nodes = follows_nodes
-        self._evidence_of, self._remarks_of = evidence_of, remarks_of
+        self._evidence_of = evidence_of
+        self._remarks_of = remarks_of
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return self._sources

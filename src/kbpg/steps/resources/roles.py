@@ -256,7 +256,8 @@ class SessionDefaults(PrimaryResource):
     ) -> None:
         super().__init__(context)
         self.id = f"settings:{'database ' if kind == 'DATABASE' else ''}{name}"
-        self._kind, self._name = kind, name
+        self._kind = kind
+        self._name = name
         self._wanted = {setting: format_setting_value(setting, value) for setting, value in settings.items()}
         self._fact = RowsFact(self._login, "settings of roles and databases", _SETTINGS_QUERY)
         self.facts = (self._fact,)
@@ -385,7 +386,8 @@ class ManagedRole(PrimaryResource):
         is_application = role.name == credentials.app_user
         self._password = credentials.app_password if is_application else credentials.roles.get(role.name)
         self._made_up = role_password_name(role.name) in credentials.generated
-        self._roles, self._attributes = RolesFact(self._login), role_attributes_fact(context)
+        self._roles = RolesFact(self._login)
+        self._attributes = role_attributes_fact(context)
         self.facts = (self._roles, self._attributes)
 
     def want(self, facts: Facts) -> Want:
@@ -451,7 +453,8 @@ class RoleBeforeMemberships(PrimaryResource):
     def __init__(self, context: Context, role: OwnRole) -> None:
         super().__init__(context)
         self.id = f"role without login:{role.name}"
-        self._role, self._roles = role, RolesFact(self._login)
+        self._role = role
+        self._roles = RolesFact(self._login)
         self.facts = (self._roles,)
 
     def want(self, facts: Facts) -> Want:
@@ -511,7 +514,8 @@ class PasswordKnown(Requirement, PrimaryResource):
     def __init__(self, context: Context, role: str) -> None:
         super().__init__(context)
         self.id = f"role password:{role}"
-        self._name, self._context = role, context
+        self._name = role
+        self._context = context
         self._made_up = role_password_name(role) in context.credentials.generated
         self._roles = RolesFact(self._login)
         self.facts = (self._roles,)
@@ -554,7 +558,9 @@ class Membership(PrimaryResource):
     def __init__(self, context: Context, role: OwnRole) -> None:
         super().__init__(context)
         self.id = f"membership:{role.name}"
-        self._name, self._groups, self._cascade = role.name, sorted(role.member_of), role.cascade
+        self._name = role.name
+        self._groups = sorted(role.member_of)
+        self._cascade = role.cascade
         self._fact = role_attributes_fact(context)
         self.given = RowsFact(self._login, "grantors of memberships", _GRANTORS_QUERY)
         self.facts = (self._fact, self.given)
@@ -599,7 +605,8 @@ class Membership(PrimaryResource):
         """Grant missing memberships, and revoke excess ones whoever granted them."""
         from psycopg.sql import SQL, Identifier
 
-        have, role = self._current_groups(runtime.facts), Identifier(self._name)
+        have = self._current_groups(runtime.facts)
+        role = Identifier(self._name)
         given = self.query_primary(runtime, self.given)
         kept = {} if self._cascade else self._dependent_memberships(given)
         grant, revoke = SQL("GRANT {} TO {}"), SQL("REVOKE {} FROM {}")

@@ -52,7 +52,8 @@ class OneNodeAtATime:
 
     def __init__(self, context: Context, pause_options: PauseOptions = LENIENT_PAUSE) -> None:
         """`pause_options` controls how PgBouncer clients are paused during a switchover."""
-        self._context, self._manner = context, pause_options
+        self._context = context
+        self._manner = pause_options
         self._ask = AssessmentQueries.for_nodes(context)
         self._node = self._ask.node
         self._store = consensus_store(context)
@@ -175,7 +176,8 @@ class OneNodeAtATime:
     def _wait_until_healthy(self, runtime: Runtime, *, fail_early: bool = True) -> None:
         """Raises `NotConverged` on timeout and, with `fail_early`, `StartFailed` if this node does not start."""
         # Replay lag and full disks are left to the next restart's check, which knows whether they matter
-        ask, problems = replace(self._ask, postgres=None, member_disk=None), list[str]()
+        ask = replace(self._ask, postgres=None, member_disk=None)
+        problems = list[str]()
         skipped = (self._ask.postgres, self._ask.member_disk)
         wanted = dict.fromkeys(self._context.db_names, tuple(f for f in self.facts if f not in skipped))
         for _ in poll_while_advancing(runtime, self._context.db_names, REJOIN_TIMEOUT):
@@ -268,7 +270,8 @@ class RestartOrder(OneNodeAtATime):
 
     def plan_batches(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
         """Return the hosts one by one; a host may appear twice."""
-        order, shift = super().plan_batches(impacts, facts), self._leader.pending_limit_changes(facts)
+        order = super().plan_batches(impacts, facts)
+        shift = self._leader.pending_limit_changes(facts)
         leader = [wave for wave in order if self._is_primary(facts, wave[0])]
         if not shift.shrinks or not leader:
             return order

@@ -85,7 +85,8 @@ class AuthUserEntry(File):
 
     def __init__(self, context: Context) -> None:
         path = f"{host_paths(context).pgbouncer_dir}/{USERLIST}"
-        self._context, self._hosts = context, context.db_names
+        self._context = context
+        self._hosts = context.db_names
         self._node = NodeFact(context.inventory.ports.patroni)
         self._roles = RolesFact(context.superuser_login())
         super().__init__(

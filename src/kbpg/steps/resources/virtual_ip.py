@@ -41,7 +41,8 @@ class VirtualIpUnused(Requirement):
     id = "virtual-ip:unused"
 
     def __init__(self, context: Context, address: str) -> None:
-        paths, self._address = host_paths(context), address
+        paths = host_paths(context)
+        self._address = address
         files = (f"{paths.keepalived_dir}/keepalived.conf", f"{paths.patroni_dir}/patroni.yml")
         self._facts = {
             host.name: AddressUserFact(

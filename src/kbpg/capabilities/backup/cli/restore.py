@@ -280,7 +280,8 @@ def _validate_clone_inventory(clone: Context, source: Context, path: Path) -> No
 
 
 def _repository_locations(context: Context) -> set[tuple[object, ...]]:
-    inventory, server = context.inventory, context.inventory.repository_host
+    inventory = context.inventory
+    server = context.inventory.repository_host
     return {
         (server.address, repository_path(context))
         if server and each.type == "host"

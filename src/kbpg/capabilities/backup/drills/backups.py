@@ -57,7 +57,8 @@ def inject_repository_outage(scene: RunningDrill) -> None:
 
     Raises `HostError`.
     """
-    ground, began = scene.ground, scene.clock()
+    ground = scene.ground
+    began = scene.clock()
     for name in ground.context.db_names:
         ground.links.call_on_host(
             name,
@@ -104,7 +105,8 @@ def _diagnose_repository_problem(ground: DrillCluster) -> str:
 def wait_until_wal_archived(scene: RunningDrill) -> None:
     """Wait until all WAL written so far is archived. Raises `KbpgError` on timeout."""
     began = scene.clock()
-    runtime, primary = scene.ground.runtime, scene.ground.current_primary()
+    runtime = scene.ground.runtime
+    primary = scene.ground.current_primary()
     restore_copy.await_archived(
         runtime, primary, restore_copy.commit_and_switch_wal(runtime, primary).segment, ARCHIVE_TIMEOUT
     )
@@ -173,7 +175,8 @@ def restore_verify_and_undo(scene: RunningDrill) -> None:
 
 def _read_primary_clock(scene: RunningDrill) -> ClockReading:
     """Return the time on the primary's clock, which also stamps its commits. Raises `KbpgError`."""
-    ground, asked = scene.ground, scene.clock()
+    ground = scene.ground
+    asked = scene.clock()
     (at,) = _query_drill_database(
         ground, ground.current_primary(), "select extract(epoch from clock_timestamp())::float8"
     )[0]

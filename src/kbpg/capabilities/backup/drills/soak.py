@@ -34,7 +34,8 @@ docker start "$1" >/dev/null 2>&1
 
 def _stop_repository(soak: Soak, random: Random) -> str:
     """Stop the repository server on its proxy, and drop the db hosts' packets to external repositories."""
-    context, inventory = soak.ground.context, soak.ground.context.inventory
+    context = soak.ground.context
+    inventory = soak.ground.context.inventory
     server = inventory.repository_host
     ports = [port for port in repository_ports(inventory) if not server or port != inventory.ports.backup]
 
@@ -108,7 +109,8 @@ def _undo_restore(soak: Soak, random: Random) -> str:
 
 
 def _cut_over(soak: Soak, target: float | None) -> None:
-    before, primary = soak.clients.await_commits(), soak.ground.current_primary()
+    before = soak.clients.await_commits()
+    primary = soak.ground.current_primary()
     result = soak.kbpg("restore", *(["undo"] if target is None else ["--to", format_timestamp(target)]))
     for name, problem in result.get("problems", {}).items():
         soak.ground.say(f"the cutover reported: {name}: {problem}")

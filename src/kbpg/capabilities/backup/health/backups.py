@@ -39,7 +39,8 @@ def check_backup_containers(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_wal_stream(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the repository host if backup.stream_wal is on and its stream is down or lagging."""
-    keeper, leader = snapshot.inventory.repository_host, snapshot.primary
+    keeper = snapshot.inventory.repository_host
+    leader = snapshot.primary
     if keeper is None or not wal_stream.is_streaming_enabled(snapshot.context):
         return
     if drift := list(observe_container_drift(snapshot, "07", WAL_STREAM)):
@@ -77,7 +78,8 @@ def check_first_backup_exists(snapshot: Snapshot) -> Iterable[Observation]:
 
 def _newest_backup_times(snapshot: Snapshot) -> Iterator[tuple[str, datetime | None]]:
     """Yield each repository whose backups are known, and when the newest one ended."""
-    backup, found = snapshot.inventory.backup, backup_state(snapshot, snapshot.primary)
+    backup = snapshot.inventory.backup
+    found = backup_state(snapshot, snapshot.primary)
     if backup is None or found is None or found.error:
         return
     own = found.own_stanza or Stanza(found.stanza)

@@ -63,7 +63,8 @@ class BackupSummary:
 
 
 def _facts(context: Context) -> list[Fact[object]]:
-    inventory, login = context.inventory, context.superuser_login()
+    inventory = context.inventory
+    login = context.superuser_login()
     own = [BackupStateFact(inventory.cluster.base_dir), SafeFact(login)] if inventory.backup else []
     return [ArchiverFact(login), *own]
 
@@ -105,7 +106,8 @@ def _verifications(context: Context, facts: Facts) -> Iterable[Verification]:
 
 
 def _section(context: Context, facts: Facts) -> StatusSection:
-    state, stuck = agent_state(context, facts, facts.here), _why_archiving_is_stuck(context, facts) or None
+    state = agent_state(context, facts, facts.here)
+    stuck = _why_archiving_is_stuck(context, facts) or None
     if state is None:
         return StatusSection({"backups": None, "archive_problem": stuck})
     found = _summarize(state, facts.get_or_none(SafeFact(context.superuser_login())))

@@ -150,7 +150,8 @@ def repair(runtime: Runtime) -> RepairResult:
 
 def repair_wal_archive(runtime: Runtime) -> list[str]:
     """Replace archived WAL segments that differ from the primary's, and return their names."""
-    primary, server = _primary_host(runtime), runtime.context.inventory.repository_host
+    primary = _primary_host(runtime)
+    server = runtime.context.inventory.repository_host
     found = agent.call_agent(primary, RepairArchive())
     if server and (paths := [f"{CONTAINER_REPOSITORY_DIR}/{path}" for path in found.on_server]):
         runtime.hosts[server.name].run(

@@ -166,7 +166,8 @@ def current_primary(runtime: Runtime) -> tuple[str, int]:
 
 def _await_primary(runtime: Runtime, *, required: bool) -> tuple[str, int]:
     """Return the primary and its timeline once a failover in progress has finished; ("", 0) if there is none."""
-    names, node = runtime.context.topology.promotable, NodeFact(runtime.context.inventory.ports.patroni)
+    names = runtime.context.topology.promotable
+    node = NodeFact(runtime.context.inventory.ports.patroni)
     found = current_primary(runtime)
     for name in (
         each for each in names if not found[0] and not required and not runtime.facts.get_or_none(node, each)
@@ -220,7 +221,8 @@ def _plan_and_reserve_host(
     if has_replica:
         ground = require_copy_placement(rooms, primary, job.size, clients=not request.database)
     else:
-        ground, free = CopyPlacement(host), read_disk_space_by_host(runtime, [host])[host].free
+        ground = CopyPlacement(host)
+        free = read_disk_space_by_host(runtime, [host])[host].free
         if free < disk_space_for_clone(job.size):
             raise Refused(
                 f"not enough disk space on {host}: {disk_space_for_clone(job.size) >> 20} MB needed, "
@@ -342,7 +344,8 @@ def await_archived(runtime: Runtime, primary: str, segment: str, seconds: float 
 
 def query_copy(runtime: Runtime, copy: RestoredCopy, statement: str, database: str) -> str:
     """Run SQL on the copy and return psql's output. Raises `HostError`."""
-    host, superuser = runtime.hosts[copy.change.to], runtime.context.credentials.superuser
+    host = runtime.hosts[copy.change.to]
+    superuser = runtime.context.credentials.superuser
     agent.call_agent(host, StartCopy())
     psql = ["psql", "-X", "-v", "ON_ERROR_STOP=1", "-h", "/run/postgresql", "-U", superuser, "-d", database]
     output = host.run(

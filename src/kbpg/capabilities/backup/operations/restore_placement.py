@@ -114,7 +114,8 @@ def read_disk_space_by_host(runtime: Runtime, names: Sequence[str]) -> dict[str,
 
 def replace_data_with_placeholder(runtime: Runtime, host: str) -> None:
     """Replace the data of the replica `host` with a placeholder. Raises `Refused`, `HostError`."""
-    watch, remote = ReplicaInspector(runtime.context, host), runtime.hosts[host]
+    watch = ReplicaInspector(runtime.context, host)
+    remote = runtime.hosts[host]
     seen = require_data_replaceable(runtime, watch, host)
     if not any(
         each.state == "streaming"
@@ -163,7 +164,8 @@ def hosts_with_placeholder(runtime: Runtime, among: Sequence[str] = ()) -> list[
     """Check the hosts in `among`, or else all connected db hosts. Raises `HostError`."""
     names = among or connected_db_hosts(runtime)
     fact = DataFact(host_paths(runtime.context).data_mount)
-    facts, found = runtime.refresh_facts(dict.fromkeys(names, (fact,))), list[str]()
+    facts = runtime.refresh_facts(dict.fromkeys(names, (fact,)))
+    found = list[str]()
     for name in names:
         try:
             found += [name] if facts.get(fact, name).is_placeholder else []

@@ -51,7 +51,8 @@ def clone_delayed_replicas(runtime: Runtime) -> None:
     """Patroni would let them replay the abandoned WAL before it rewinds them. Raises `KbpgError`."""
     node = NodeFact(runtime.context.inventory.ports.patroni)
     for name in (each for each in runtime.context.topology.delayed if each in runtime.hosts):
-        leading, own = find_primary(runtime), runtime.facts.get_or_none(node, name)
+        leading = find_primary(runtime)
+        own = runtime.facts.get_or_none(node, name)
         if not (own and own.is_running and own.timeline == runtime.facts.get(node, leading).timeline):
             runtime.say(f"{name}: replacing its delayed data, which belongs to the abandoned timeline")
             reinitialize(runtime, name)
@@ -127,7 +128,8 @@ def _replicas_needing_restart(runtime: Runtime) -> list[str]:
 
     Patroni clears its flag if it reloads the configuration while PostgreSQL is starting, as when a pause ends.
     """
-    names, node = runtime.context.db_names, NodeFact(runtime.context.inventory.ports.patroni)
+    names = runtime.context.db_names
+    node = NodeFact(runtime.context.inventory.ports.patroni)
     primary = PrimarySettings(runtime.context)
     facts = runtime.refresh_facts(dict.fromkeys(names, (node, primary.settings)))
     expected = primary.current_values(facts)

@@ -128,7 +128,8 @@ def _ensure_restored_primary(runtime: Runtime, change: Cutover) -> str:
     Without a primary, a paused Patroni starts no PostgreSQL, and once resumed it might choose the old data. So the
     copy is started first and takes the leader lock.
     """
-    host, node = runtime.hosts[change.to], NodeFact(runtime.context.inventory.ports.patroni)
+    host = runtime.hosts[change.to]
+    node = NodeFact(runtime.context.inventory.ports.patroni)
     for _ in runtime.poll(ELECTION_TIMEOUT, each=[change.to]):
         if call_agent(host, HoldsLeaderLock()):
             return change.to

@@ -44,7 +44,8 @@ _GUARD_SCRIPT = load_host_script("cutover-guard.sh")
 @contextmanager
 def run_cutover_guard(runtime: Runtime, change: Cutover) -> Iterator[BackgroundProcess]:
     """Run a guard on the copy's host, which rolls the cutover back if kbpg's heartbeats stop."""
-    rounds, location = runtime.context.inventory.timers.loop_wait + 1, copy_location_command(runtime, change)
+    rounds = runtime.context.inventory.timers.loop_wait + 1
+    location = copy_location_command(runtime, change)
     words = detached_script(
         _GUARD_SCRIPT, "kbpg-guard", HEARTBEAT_TIMEOUT, change.name, change.stamp, rounds, location
     )
@@ -110,7 +111,8 @@ def roll_back_cutover(runtime: Runtime, change: Cutover) -> bool:
 
 def _put_back_old_primary_data(runtime: Runtime, change: Cutover) -> None:
     """Put the stopped primary's data back, if it was set aside. Raises `HostError`."""
-    leaving, paths = runtime.hosts.get(change.leaving), host_paths(runtime.context)
+    leaving = runtime.hosts.get(change.leaving)
+    paths = host_paths(runtime.context)
     aside = f"test -e {paths.data_mount}/pgdata.before-{change.stamp} && test ! -e {paths.pgdata}/global/pg_control"
     if leaving is None or not leaving.run(["sh", "-c", aside], check=False).ok:
         return
@@ -159,9 +161,11 @@ def _old_primary_serves_paused(runtime: Runtime, change: Cutover) -> bool:
     if change.is_in_place or change.leaving not in runtime.hosts:
         return False
     port = runtime.context.inventory.ports.patroni
-    node, cluster = NodeFact(port), ClusterFact(port)
+    node = NodeFact(port)
+    cluster = ClusterFact(port)
     facts = runtime.refresh_facts({change.leaving: (node, cluster)}).for_place(change.leaving)
-    status, members = facts.get_or_none(node), facts.get_or_none(cluster) or ()
+    status = facts.get_or_none(node)
+    members = facts.get_or_none(cluster) or ()
     if not (status and status.paused and status.is_primary and status.timeline == change.timeline):
         return False
     return any(each.name == status.name and each.role in LEADER_ROLES for each in members)

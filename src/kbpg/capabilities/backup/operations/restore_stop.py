@@ -38,7 +38,8 @@ def stop_replica(runtime: Runtime, name: str) -> None:
     Even a paused Patroni restarts a replica that it finds shutting down, because it cannot read primary_conninfo
     (`Ha.follow`). So the shutdown is immediate, and counts only once Patroni reports `stopped`.
     """
-    host, node = runtime.hosts[name], NodeFact(runtime.context.inventory.ports.patroni)
+    host = runtime.hosts[name]
+    node = NodeFact(runtime.context.inventory.ports.patroni)
     for _ in runtime.poll(PATRONI_STOP_TIMEOUT, each=[name]):
         stop_postgres(host, "immediate")
         with suppress(HostError):

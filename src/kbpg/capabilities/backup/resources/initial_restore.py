@@ -63,7 +63,9 @@ class RestoredData(ClusterRecord):
         self, context: Context, initial: InitialData, container: ContainerSpec, files: Mapping[str, bytes]
     ) -> None:
         super().__init__(context)
-        self._initial, self._container, self._files = initial, container, files
+        self._initial = initial
+        self._container = container
+        self._files = files
         self._source = (initial.source or context).inventory.cluster.name
         words = ("clone of" if initial.source else "", self._source, initial.identifier, "to", initial.text)
         self._description = " ".join(filter(None, words)) + ", exclusive" * initial.target.exclusive
@@ -115,8 +117,10 @@ class RestoredData(ClusterRecord):
         runtime.host.run(["rm", "-rf", source_config_directory(runtime.context)])
 
     def _restore(self, runtime: Runtime) -> str:
-        identifier, clone = self._choose_cluster(runtime), self._initial.source is not None
-        stanza, target = f"{self._source}-{identifier}", self._initial.target
+        identifier = self._choose_cluster(runtime)
+        clone = self._initial.source is not None
+        stanza = f"{self._source}-{identifier}"
+        target = self._initial.target
         if not clone:
             _require_source_not_archiving(runtime, stanza)
         goal = RestoreGoal(text=self._description, target=target, stanza=stanza)
@@ -138,7 +142,8 @@ class RestoredData(ClusterRecord):
     def _can_resume_job(self, copy: ExistingCopy | None, request: RestoreCopy) -> bool:
         if copy is None or copy.request.stanza != request.stanza:
             return False
-        clone, target = self._initial.source is not None, self._initial.target
+        clone = self._initial.source is not None
+        target = self._initial.target
         # If the lost cluster has archived more since, the copy may lack commits, or reuse its timeline ID
         if not clone and copy.request.timeline != request.timeline:
             return False

@@ -32,7 +32,9 @@ def is_readable_with_key(head: bytes, key: Secret | None) -> bool:
         return key is None and head.startswith(PLAINTEXT_HEADER)
     from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-    salt, part, made = head[8:16], b"", b""
+    salt = head[8:16]
+    part = b""
+    made = b""
     while len(made) < 48:
         part = hashlib.sha1(part + key.reveal().encode() + salt).digest()  # noqa: S324 (pgBackRest's choice)
         made += part
@@ -70,7 +72,8 @@ class ReadableBackups(Requirement):
 
     def __init__(self, context: Context, path: str) -> None:
         self.id = f"backups:{path}"
-        self._path, self._credentials = path, context.inventory.credentials_path
+        self._path = path
+        self._credentials = context.inventory.credentials_path
         backup = context.inventory.backup
         self._key = context.credentials.external.get(BACKUP_KEY) if backup and backup.encrypt else None
         self._there = StanzasFact(path, context.inventory.cluster.name)
@@ -110,7 +113,9 @@ class NoBackupsElsewhere(Requirement):
     id = "backups elsewhere"
 
     def __init__(self, context: Context, path: str, keeper: str) -> None:
-        self._path, self._keeper, self._cluster = path, keeper, context.inventory.cluster.name
+        self._path = path
+        self._keeper = keeper
+        self._cluster = context.inventory.cluster.name
         self._proxies = context.proxy_names
         self._there = StanzasFact(path, self._cluster)
         self.facts = (self._there,)

@@ -25,7 +25,8 @@ class StreamRole(PrimaryResource):
 
     def __init__(self, context: Context, *, wanted: bool) -> None:
         super().__init__(context)
-        self._wanted, self._roles = wanted, RolesFact(self._login)
+        self._wanted = wanted
+        self._roles = RolesFact(self._login)
         self.facts = (self._roles,)
 
     def want(self, facts: Facts) -> Want:

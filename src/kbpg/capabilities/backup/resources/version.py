@@ -112,11 +112,13 @@ class InstallableVersion(_VersionRequirement):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         path = host_paths(context).data_mount
-        self._disk, self._disk_size = DiskFact(path), DiskSizeFact(path)
+        self._disk = DiskFact(path)
+        self._disk_size = DiskSizeFact(path)
         self.facts = (NODE_VERSION, self._disk, self._disk_size)
 
     def problem(self, facts: Facts) -> list[str]:
-        desired, former = self._desired, self._other_versions(facts)
+        desired = self._desired
+        former = self._other_versions(facts)
         present = {facts.get_or_none(NODE_VERSION, name) for name in self._context.db_names}
         present |= {facts.get_or_none(SERVICE_VERSION, name) for name in self._hosts}
         if desired.number in present:
@@ -162,7 +164,8 @@ class VersionChangesEverywhere(_VersionRequirement):
     id = "pgBackRest version on every host"
 
     def problem(self, facts: Facts) -> list[str]:
-        scope, desired = self._context.scope, self._desired
+        scope = self._context.scope
+        desired = self._desired
         changes = any(
             name in scope and facts.get_or_none(SERVICE_VERSION, name) != desired.number
             for name in self._hosts

@@ -84,7 +84,8 @@ def render_backup_files(
 
     `restoring_into` is the cluster whose host gets them, if that is another one.
     """
-    backup, inventory = context.inventory.backup, context.inventory
+    backup = context.inventory.backup
+    inventory = context.inventory
     assert backup is not None  # noqa: S101 (only called if the inventory has it)
     numbers = range(1, len(backup.repositories) + 1)
 

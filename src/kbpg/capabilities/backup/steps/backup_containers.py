@@ -88,10 +88,12 @@ def source_client_tls_files(source: Context) -> Mapping[str, bytes]:
 
 def repository_server_resources(context: Context, host: Host) -> list[Resource]:
     """Return the resources of the pgBackRest server for a repository on this proxy's disk."""
-    paths, image = host_paths(context), patroni_image(context)
+    paths = host_paths(context)
+    image = patroni_image(context)
     server = repository_server_name(context)
     directory = paths.backup_config_dir if server == PGBACKREST else paths.backup_server_dir
-    path, fact = repository_path(context), ContainersFact((server,))
+    path = repository_path(context)
+    fact = ContainersFact((server,))
     contents = pgbackrest.render_backup_files(context, host)
     settings = ConfigDirectory(context, host, server, directory)
     files = settings.tls_files() + [settings.file(name, text, secret=True) for name, text in contents.items()]
@@ -141,7 +143,8 @@ def agent_container_spec(context: Context, name: str, configuration: Sequence[st
     tablespaces = pgbackrest.tablespace_mounts(context)
     tmpfs = [tmpfs_mount("/run/postgresql", 16, "0755"), tmpfs_mount("/tmp", 256, "1777")]  # noqa: S108
     if name == PGBACKREST_BACKUP:
-        part, mounts = ["backups"], [f"{path}:{path}:ro" for path in tablespaces]
+        part = ["backups"]
+        mounts = [f"{path}:{path}:ro" for path in tablespaces]
     else:
         part = ["rest"] * bool(tablespaces)
         mounts = [f"{path}:{LIVE_MOUNTS}{path}:rw" for path in tablespaces]
@@ -175,7 +178,8 @@ def upload_script_resources(context: Context) -> list[Resource]:
 
 
 def agent_resources(context: Context, host: Host) -> list[Resource]:
-    paths, contents = host_paths(context), pgbackrest.render_backup_files(context, host)
+    paths = host_paths(context)
+    contents = pgbackrest.render_backup_files(context, host)
     mounts = (f"{paths.patroni_dir}:/etc/patroni:ro", *pgbackrest.repository_mounts(context))
     # The agent loads its code once; it reads all other files whenever it needs them
     code = combined_digest([contents[pgbackrest.AGENT_LAUNCHER], contents[pgbackrest.AGENT_ZIP]])
@@ -212,7 +216,8 @@ def _backup_container_removal(context: Context) -> Resource:
 
 
 def _backup_file_resource(directory: str, name: str, content: bytes) -> File:
-    path, secret = f"{directory}/{name}", name not in pgbackrest.PUBLIC_FILES
+    path = f"{directory}/{name}"
+    secret = name not in pgbackrest.PUBLIC_FILES
     return File(path, content, owner=OWNER, mode=0o600, secret=secret)
 
 

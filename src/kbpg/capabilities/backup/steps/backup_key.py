@@ -58,7 +58,8 @@ class SameBackupKey(Requirement):
         """A key that cannot decrypt the repository may be replaced. A host that `--host` excludes may be down."""
         if facts.here not in self._scope and facts.get_or_none(self._there) is None:
             return []
-        used, state = facts.get(self._there).get(BACKUP_KEY, self._key), facts.get_or_none(self._state)
+        used = facts.get(self._there).get(BACKUP_KEY, self._key)
+        state = facts.get_or_none(self._state)
         if used == self._key or (state is not None and OTHER_KEY in state.error):
             return []
         return [

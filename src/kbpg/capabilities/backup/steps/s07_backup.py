@@ -119,7 +119,8 @@ def steps_with_initial_data(initial: InitialData, capabilities: Capabilities) ->
 
 def _initial_restore_stages(context: Context, initial: InitialData) -> Sequence[Stage]:
     """Return the stages that restore a new cluster's first data, before Patroni starts."""
-    source, directory = initial.source or context, source_config_directory(context)
+    source = initial.source or context
+    directory = source_config_directory(context)
     files = pgbackrest.render_backup_files(source, source.inventory.first_db, context)
     if source.inventory.repository_host:
         files |= {f"{TLS_DIRECTORY}/{name}": text for name, text in source_client_tls_files(source).items()}

@@ -70,10 +70,12 @@ def _receiver_removal(context: Context) -> RemovedContainers:
 
 
 def _receiver_resources(context: Context, keeper: Host) -> list[Resource]:
-    paths, image = host_paths(context), patroni_image(context)
+    paths = host_paths(context)
+    image = patroni_image(context)
     received = wal_stream.received_wal_path(context)
     directory = ConfigDirectory(context, keeper, WAL_STREAM, paths.wal_receiver_dir)
-    files, config = directory.tls_files(), directory.configuration(revision=WAL_RECEIVER.revision)
+    files = directory.tls_files()
+    config = directory.configuration(revision=WAL_RECEIVER.revision)
     script = File(f"{directory.path}/{WAL_RECEIVER.name}", WAL_RECEIVER.content, owner=OWNER, mode=0o600)
     files.append(script)
     spec = ContainerSpec(
@@ -106,7 +108,8 @@ def _receiver_resources(context: Context, keeper: Host) -> list[Resource]:
 
 
 def _streaming_probe(context: Context, keeper: Host) -> Probe:
-    node, safe = NodeFact(context.inventory.ports.patroni), SafeFact(context.superuser_login())
+    node = NodeFact(context.inventory.ports.patroni)
+    safe = SafeFact(context.superuser_login())
 
     def read_state(facts: Facts) -> State:
         return {

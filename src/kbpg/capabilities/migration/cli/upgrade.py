@@ -271,7 +271,9 @@ def _run_upgrade(
     prepare: bool,
     skip_checksums: bool,
 ) -> None:
-    runtime, state, waits = sites.runtime, sites.state, Waits()
+    runtime = sites.runtime
+    state = sites.state
+    waits = Waits()
     inventory = runtime.context.inventory
     if state is None:
         state = _plan(sites, to, in_place=in_place)
@@ -318,7 +320,8 @@ def _run_upgrade(
 
 
 def _resync(options: Options, console: Console, sides: Sides) -> None:
-    state, other = sides.state, sides.state.other_side.major
+    state = sides.state
+    other = sides.state.other_side.major
     if state.in_place or state.phase != RUNNING:
         raise Refused(
             "kbpg upgrade resync needs a live upgrade in which one version follows the other",

@@ -39,7 +39,8 @@ def check_upgrade(snapshot: Snapshot) -> Iterable[Observation]:
     if state is None:
         return
     slots = snapshot.on_primary(SlotsFact(snapshot.context.superuser_login()))
-    seen, start = describe_upgrade(state, slots), f"{{kbpg}} upgrade --to {state.new.major}"
+    seen = describe_upgrade(state, slots)
+    start = f"{{kbpg}} upgrade --to {state.new.major}"
     if state.phase == RUNNING:
         yield Observation(
             CLUSTER,
@@ -74,7 +75,8 @@ def check_protection(snapshot: Snapshot) -> Iterable[Observation]:
 def check_upgrade_replication(snapshot: Snapshot) -> Iterable[Observation]:
     state = find_upgrade(snapshot.context, snapshot.facts)
     if state and state.phase == RUNNING and not state.in_place and state.role != STANDBY and snapshot.primary:
-        other, login = state.other_side, snapshot.context.superuser_login()
+        other = state.other_side
+        login = snapshot.context.superuser_login()
         problem = upgrade_problem(state, snapshot.facts.get(SlotsFact(login), snapshot.primary))
         restarting = snapshot.on_primary(restarting_workers_fact(login))
         if problem or restarting:

@@ -40,9 +40,11 @@ _COUNT_COLUMN_VERSION_FUNCTIONS = (
 
 def read_disk_space(runtime: Runtime) -> dict[str, tuple[int, int]]:
     """Return the size of the data and the free space, in bytes, by db host. Raises `HostError`."""
-    paths, names = host_paths(runtime.context), runtime.context.db_names
+    paths = host_paths(runtime.context)
+    names = runtime.context.db_names
     fact = RoomFact(paths.data_mount, paths.pgdata)
-    facts, found = runtime.refresh_facts(dict.fromkeys(names, (fact,))), {}
+    facts = runtime.refresh_facts(dict.fromkeys(names, (fact,)))
+    found = {}
     for name in names:
         try:
             found[name] = facts.get(fact, name)
@@ -161,8 +163,10 @@ def protection_notes(inventory: Inventory, state: Upgrade) -> Iterator[Obstacle]
 
 def upgrade_obstacles(runtime: Runtime, new: Runtime, builder: Writer, *, in_place: bool) -> list[Obstacle]:
     """Return the obstacles, the blocking ones first. `builder` has the image of `new`. Raises `KbpgError`."""
-    inventory, primary = runtime.context.inventory, find_primary(runtime)
-    image, major = patroni_image(new.context).name, new.context.inventory.versions.postgresql
+    inventory = runtime.context.inventory
+    primary = find_primary(runtime)
+    image = patroni_image(new.context).name
+    major = new.context.inventory.versions.postgresql
     files = list_extension_files(builder, image)
     try:
         found = [

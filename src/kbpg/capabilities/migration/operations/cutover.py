@@ -69,7 +69,8 @@ def cut_over(sides: Sides) -> Waits:
     """Make the other cluster the serving one, during one pause of PgBouncer. Raises `KbpgError`."""
     source = sides.with_all_proxies(sides.state.serving)
     leaving, arriving = await_primary(source), await_primary(sides.other)
-    host, major = sides.hosts[leaving], sides.state.other_side.major
+    host = sides.hosts[leaving]
+    major = sides.state.other_side.major
     request = CutOver(sides.link, sides.state.verified)
     agent_client = agent.install_agent(host)
     with _settled_afterwards(sides), armed_routes(sides, major, arriving) as routes, ExitStack() as stack:
@@ -117,11 +118,13 @@ def _settled_afterwards(sides: Sides, state: Upgrade | None = None) -> Iterator[
 
 def upgrade_in_place(sides: Sides) -> Waits:
     """Convert the primary while clients wait. Patroni stays paused on the replicas, so that none is promoted."""
-    old, major = sides.serving, sides.state.new.major
+    old = sides.serving
+    major = sides.state.new.major
     primary = await_primary(old)
     config = ConfigFact(old.context.inventory.ports.patroni)
     settings = old.refresh_facts({primary: (config,)}).get(config, primary)
-    proxies, waits = sides.with_all_proxies(sides.state.old.major), Waits()
+    proxies = sides.with_all_proxies(sides.state.old.major)
+    waits = Waits()
     with _settled_afterwards(sides, sides.state.with_host(primary, major)):
         new = sides.runtime(major)
         convert = nodes.prepare_conversion(old, new, primary, settings, replica=False)
@@ -183,7 +186,8 @@ def resume_old_cluster(sides: Sides) -> None:
 
 def _promote_most_advanced(old: Runtime) -> None:
     """Patroni promotes no replica that is alone, or whose last leader responds as the new cluster's primary."""
-    names, node = old.context.topology.promotable, NodeFact(old.context.inventory.ports.patroni)
+    names = old.context.topology.promotable
+    node = NodeFact(old.context.inventory.ports.patroni)
     is_alone = len(names) == 1
     positions = {} if is_alone and names[0] in old.hosts else read_wal_positions(old)
     positions = {name: position for name, position in positions.items() if name in names}

@@ -89,7 +89,8 @@ class Importer(MigrationProgress[Import]):
         self, runtime: Runtime, state: Import, *, source_gone: bool = False, skip_checksums: bool = False
     ) -> None:
         super().__init__(runtime, IMPORT_STATE, state)
-        self._source_gone, self._skip_checksums = source_gone, skip_checksums
+        self._source_gone = source_gone
+        self._skip_checksums = skip_checksums
         self.tables: int | None = None
         """How many tables this command has found equal."""
         self._hosts = [runtime.hosts[name] for name in runtime.context.db_names if name in runtime.hosts]
@@ -121,7 +122,8 @@ class Importer(MigrationProgress[Import]):
             return 0.0
         self.begin(ImportPhase.COPY)
         started = time.monotonic()
-        runtime, fact = self._runtime, ImportProgressFact(self._runtime.context.superuser_login())
+        runtime = self._runtime
+        fact = ImportProgressFact(self._runtime.context.superuser_login())
         primary = await_primary(runtime)
         job = run_in_background(self._call, messages.CopyDatabase(self._link, jobs, self._skip_checksums))
         meter = Meter("copying", lambda _: None)  # its estimate is added to the line of kbpg status

@@ -103,8 +103,10 @@ def prepare_conversion(
 
     That returns the LSN up to which a replica has the primary's changes. Both raise `HostError`.
     """
-    host, context = old.hosts[name], new.context
-    paths, programs = host_paths(context), _programs_dir(context)
+    host = old.hosts[name]
+    context = new.context
+    paths = host_paths(context)
+    programs = _programs_dir(context)
     major = old.context.inventory.versions.postgresql
     once = ["docker", "run", "--pull", "never", *ONE_OFF_OPTIONS]
     in_old_image = [*once, patroni_image(old.context).name]
@@ -128,7 +130,8 @@ def prepare_conversion(
         link=context.inventory.has_failover,  # otherwise the old data is the only way back
     )
     agent.call_agent(host, Initialize(settings), CONVERTER)
-    record, member = ownership_record_path(paths.base), context.inventory.host(name)
+    record = ownership_record_path(paths.base)
+    member = context.inventory.host(name)
     host.write(
         _config_path(context) + STAGED,
         render_patroni_config(context, member).encode(),
@@ -156,7 +159,8 @@ def prepare_conversion(
 
 def end_conversion(runtime: Runtime, name: str) -> int:
     """Leave a usable data directory after a conversion, complete or not. Return its major version, or 0."""
-    host, context = runtime.hosts[name], runtime.context
+    host = runtime.hosts[name]
+    context = runtime.context
     paths = host_paths(context)
     host.run(
         _with_conversion_lock(context, "docker", "rm", "--force", "--volumes", CONVERTER),
@@ -178,7 +182,8 @@ _SET_ASIDE = '[ ! -e "$1" ] || { mv -T "$1" "$2" && sync -d "${1%/*}"; }'
 
 def return_to_previous_data(runtime: Runtime, name: str, stamp: str) -> None:
     """Start the only db host on its data from before the upgrade, and keep the converted data. Safe to repeat."""
-    host, pgdata = runtime.hosts[name], host_paths(runtime.context).pgdata
+    host = runtime.hosts[name]
+    pgdata = host_paths(runtime.context).pgdata
     if host.run(["test", "-e", f"{pgdata}.previous"], check=False).ok:
         stop_backup_agent(host)
         with remove_container_keeping_log(runtime.for_place(name), PATRONI, PATRONI_STOP_TIMEOUT):
@@ -230,7 +235,8 @@ def require_quorum_without(runtime: Runtime, name: str) -> None:
 
 def empty_host(runtime: Runtime, name: str, stamp: str, *, keep_data: bool = False) -> None:
     """Stop the host's node, remove its data, and claim it for this cluster. Safe to repeat."""
-    host, paths = runtime.hosts[name], host_paths(runtime.context)
+    host = runtime.hosts[name]
+    paths = host_paths(runtime.context)
     stop_backup_agent(host)
     with remove_container_keeping_log(runtime.for_place(name), PATRONI, PATRONI_STOP_TIMEOUT):
         aside = f"{paths.pgdata}.{'undone' if keep_data else 'moved'}-{stamp}"

@@ -80,7 +80,8 @@ def _route(runtime: Runtime, major: int, commands_for: Callable[[str], str]) -> 
 @contextmanager
 def armed_routes(sides: Sides, major: int, primary: str) -> Iterator[list[BackgroundProcess]]:
     """Yield a process on each reachable proxy that routes it to this cluster when it is sent a line."""
-    runtime, entry = sides.with_all_proxies(major), routing_map_entry(major)
+    runtime = sides.with_all_proxies(major)
+    entry = routing_map_entry(major)
     with ExitStack() as stack:
         armed = []
         for name in _connected_proxies(runtime):

@@ -42,7 +42,8 @@ def await_primary(runtime: Runtime) -> str:
         with suppress(Refused):
             attempts = runtime.poll(runtime.context.inventory.timers.ttl + PRIMARY_MARGIN)
             return attempts.retry(lambda: find_primary(runtime), Refused)
-    major, names = runtime.context.inventory.versions.postgresql, ", ".join(runtime.context.db_names)
+    major = runtime.context.inventory.versions.postgresql
+    names = ", ".join(runtime.context.db_names)
     raise Refused(f"the PostgreSQL {major} cluster on {names} has no primary", hint="kbpg diagnose")
 
 
@@ -83,7 +84,9 @@ class Sides(MigrationProgress[Upgrade]):
         skip_checksums: bool = False,
     ) -> None:
         super().__init__(runtime, UPGRADE_STATE, state)
-        self.hosts, self.standby, self.skip_checksums = runtime.hosts, standby, skip_checksums
+        self.hosts = runtime.hosts
+        self.standby = standby
+        self.skip_checksums = skip_checksums
 
     def _save_on_majority(self, state: Upgrade) -> Upgrade:
         if self.standby and state.phase == CUTTING_OVER and state.serving == state.old.major:
@@ -102,9 +105,11 @@ class Sides(MigrationProgress[Upgrade]):
         runtime = self.runtime(major)
         if self.standby is None:
             return runtime
-        inventory, theirs = runtime.context.inventory, self.standby.runtime
+        inventory = runtime.context.inventory
+        theirs = self.standby.runtime
         both = inventory.model_copy(update={"proxies": inventory.proxies + theirs.context.inventory.proxies})
-        context, hosts = replace(runtime.context, inventory=both), {**runtime.hosts, **theirs.hosts}
+        context = replace(runtime.context, inventory=both)
+        hosts = {**runtime.hosts, **theirs.hosts}
         return make_cluster_runtime(context, hosts, runtime.controller, lambda _, text: runtime.say(text))
 
     @property

@@ -65,7 +65,8 @@ def prepare(sides: Sides, standby: Standby) -> None:
 
 def catch_up(sides: Sides) -> None:
     """Tell the standby and its proxies how a cutover has ended, if that was settled without them."""
-    state, theirs = sides.state, sides.standby.state if sides.standby else None
+    state = sides.state
+    theirs = sides.standby.state if sides.standby else None
     if theirs is None or state.phase in (CUTTING_OVER, AWAITING_STANDBY):
         return
     if theirs.phase == CUTTING_OVER or theirs.serving != state.serving:

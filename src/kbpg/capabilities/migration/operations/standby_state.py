@@ -24,7 +24,8 @@ class Standby:
     """`runtime` has the hosts that are reachable, if any. `state` is None unless one of them has a state file."""
 
     def __init__(self, runtime: Runtime) -> None:
-        self.runtime, self.cluster = runtime, SiteCluster(runtime)
+        self.runtime = runtime
+        self.cluster = SiteCluster(runtime)
         self.state = find_upgrade(runtime.context, read_state_files(runtime))
 
     @property

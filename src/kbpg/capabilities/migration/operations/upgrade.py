@@ -119,7 +119,8 @@ def _create_slots(sides: Sides, major: int) -> None:
 
 def _await_replay(runtime: Runtime, replica: str) -> None:
     """Wait until the replica has everything that was committed before the slots were created."""
-    primary, login = find_primary(runtime), runtime.context.superuser_login()
+    primary = find_primary(runtime)
+    login = runtime.context.superuser_login()
     written = RowsFact(login, "flushed", "select (pg_current_wal_flush_lsn() - '0/0')::bigint", live=True)
     replayed = RowsFact(login, "replayed", "select (pg_last_wal_replay_lsn() - '0/0')::bigint", live=True)
     rows = runtime.read(written, primary)
@@ -145,12 +146,14 @@ def _update_monitoring(sides: Sides) -> None:
 
 
 def _build_follower(sides: Sides, first: str) -> None:
-    old, new = sides.state.old.major, sides.state.new.major
+    old = sides.state.old.major
+    new = sides.state.new.major
     sides.begin(UpgradePhase.PUBLISH)
     sides.record(databases=tuple(sides.call(old, Publish(sides.server))))
     sides.begin(UpgradePhase.CREATE_SLOTS)
     _create_slots(sides, old)
-    runtime, config = sides.serving, ConfigFact(sides.serving.context.inventory.ports.patroni)
+    runtime = sides.serving
+    config = ConfigFact(sides.serving.context.inventory.ports.patroni)
     settings = runtime.refresh_facts({first: (config,)}).get(config, first)
     _await_replay(runtime, first)
     nodes.require_quorum_without(runtime, first)
@@ -310,7 +313,8 @@ def undo(sides: Sides, *, force: bool = False) -> tuple[Runtime, Waits]:
 
     The result has the runtime of the whole cluster.
     """
-    state, waits = sides.state, Waits()
+    state = sides.state
+    waits = Waits()
     if state.phase == FINISHING or (state.phase == AWAITING_STANDBY and state.serving == state.new.major):
         raise Refused("the old cluster is being removed", hint="run kbpg upgrade finish")
     if state.phase == AWAITING_STANDBY:

@@ -71,7 +71,8 @@ def report_verification(found: Verified, say: Callable[[str], None]) -> None:
 
 def local_server(context: Context) -> dict[str, str]:
     """Return the libpq parameters for the superuser on the agent's own node."""
-    port, user = context.inventory.ports.postgresql, context.credentials.superuser
+    port = context.inventory.ports.postgresql
+    user = context.credentials.superuser
     return {"host": "/var/run/postgresql", "port": str(port), "user": user, "dbname": "postgres"}
 
 

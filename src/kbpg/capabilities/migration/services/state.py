@@ -296,7 +296,8 @@ def side_inventory(context: Context, side: Side) -> Inventory:
 
 def side_context(context: Context, upgrade: Upgrade, major: int) -> Context:
     """Return the context in which only the cluster of this version is visible. Raises `Refused`."""
-    side, other = upgrade.side(major), upgrade.new if major == upgrade.old.major else upgrade.old
+    side = upgrade.side(major)
+    other = upgrade.new if major == upgrade.old.major else upgrade.old
     names = {host.name for host in context.inventory.db}
     if names != (begun := {*upgrade.old.hosts, *upgrade.new.hosts}):
         raise Refused(
@@ -334,7 +335,8 @@ select current_setting('server_version_num')::int / 10000 where not pg_is_in_rec
 
 def _with_outcome_of_cutover(context: Context, upgrade: Upgrade, facts: Facts) -> Upgrade:
     """A cutover completes without kbpg, and then nothing has recorded that."""
-    target, fact = upgrade.other_side, open_version_fact(context)
+    target = upgrade.other_side
+    fact = open_version_fact(context)
     versions = [row[0] for name in target.hosts for row in facts.get_or_none(fact, name) or ()]
     return replace(upgrade, serving=target.major) if target.major in versions else upgrade
 

@@ -126,7 +126,8 @@ def check_system_identifiers(subject: PreflightSubject) -> PreflightProblem | No
     records = subject.get_fact_by_host(cluster_record_fact(inventory), db=True)
     identifiers = {}
     for host in inventory.db:
-        state, record = states.get(host.name), records.get(host.name)
+        state = states.get(host.name)
+        record = records.get(host.name)
         found = {
             state.system_identifier if state else "",
             Ownership.from_record(record.text).system_identifier if record else "",

@@ -53,10 +53,12 @@ def check_disks(subject: PreflightSubject) -> PreflightProblem | None:
 
 
 def _check_disk(subject: PreflightSubject, path: str) -> PreflightProblem | None:
-    seen, wanted = subject.get_fact(DiskFact(path)), subject.inventory.prepare.minimum_disk
+    seen = subject.get_fact(DiskFact(path))
+    wanted = subject.inventory.prepare.minimum_disk
     ways = "free up disk space, or lower prepare.minimum_disk"
     if is_in_initialized_cluster(subject) and wanted > MINIMUM_DISK_AFTER_INSTALL:
-        wanted, ways = MINIMUM_DISK_AFTER_INSTALL, "free up disk space, or use a larger disk"
+        wanted = MINIMUM_DISK_AFTER_INSTALL
+        ways = "free up disk space, or use a larger disk"
     if seen.broken:
         return PreflightProblem(
             f"{seen.broken} is neither a directory nor a link to one, but is needed for {path}",

@@ -69,7 +69,8 @@ def check_connectivity(subject: PreflightSubject) -> PreflightProblem | None:
 
 def check_host_address(subject: PreflightSubject) -> PreflightProblem | None:
     """The services can bind to the host's address in the inventory."""
-    own, wanted = subject.get_fact(ports_fact(subject.needs)).addresses, subject.host.address
+    own = subject.get_fact(ports_fact(subject.needs)).addresses
+    wanted = subject.host.address
     if not own or wanted in own:
         return None
     listed = ", ".join(sorted(own - {"127.0.0.1"})) or "only 127.0.0.1"

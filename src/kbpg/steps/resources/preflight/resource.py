@@ -81,7 +81,9 @@ class Preflight(Requirement):
         self, context: Context, host: Host, needs: HostRequirements, *, adopting: bool = False
     ) -> None:
         self._adopting = adopting
-        self._context, self._host, self._needs = context, host, needs
+        self._context = context
+        self._host = host
+        self._needs = needs
         self._checks = _HOST_CHECKS | (_DB_HOST_CHECKS if context.inventory.is_db(host.name) else {})
 
     def _build_subject(self, facts: Facts) -> PreflightSubject:
