@@ -1,5 +1,7 @@
 """The restore guarantee, on random histories: a target gives exactly the commits served then, or an error."""
 
+from itertools import pairwise
+
 import pytest
 from tests.fakes.agent_host import at
 from tests.fakes.wal_history import SimulatedCluster
@@ -134,3 +136,11 @@ def test_an_upload_that_was_overtaken_during_the_listing_is_no_gap():
     cluster.catalog.segments.remove(sorted(cluster.catalog.segments)[-2])
     assert list(cluster.planner.describe_gaps(1, began)) == []
     assert len(list(cluster.planner.describe_gaps(1, cluster.position()))) == 1
+
+
+def test_adjacent_ranges_of_the_window_are_merged():
+    for seed in SEEDS:
+        cluster = simulate(seed)
+        now = cluster.position()
+        window = cluster.planner.recovery_window(now.timeline, now)
+        assert all(end < start for (_, end), (start, _) in pairwise(window)), seed

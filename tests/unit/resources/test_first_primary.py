@@ -8,6 +8,7 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context, hosts, knowing, looking
 
 from kbpg.common.errors import Refused
+from kbpg.engine.context import SiblingCluster
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.transport.host import Output
 from kbpg.services.consensus import consensus_store
@@ -17,7 +18,7 @@ from kbpg.services.external_etcd import key_prefix
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.layout import host_paths
 from kbpg.services.node_roles import patroni_config_fact
-from kbpg.services.patroni import NO_CONFIGURATION, ConfigFact, NodeFact, NodeStatus
+from kbpg.services.patroni import ConfigFact, NoConfiguration, NodeFact, NodeStatus
 from kbpg.services.quorum import ConsensusMember
 from kbpg.steps.resources import first_primary
 from kbpg.steps.resources.wal_position import NO_DATA, WalPosition
@@ -74,7 +75,7 @@ def test_loss(store, states, problem):
 
 @pytest.mark.parametrize(
     ("config", "empty"),
-    [({"ttl": 10}, False), (NotKnown("timed out"), False), (NotKnown(NO_CONFIGURATION), True)],
+    [({"ttl": 10}, False), (NotKnown("timed out"), False), (NoConfiguration("HTTP 502"), True)],
     ids=["configured", "unresponsive", "not configured"],
 )
 def test_patroni_is_queried_if_the_members_do_not_report_their_keys(config, empty):
@@ -179,16 +180,24 @@ def test_no_node_is_chosen_while_the_inventory_lacks_a_db_host():
         choose_with("host replication replicator 192.0.2.99/32 scram-sha-256")
 
 
-@pytest.mark.parametrize("reset", [False, True])
-def test_patroni_is_stopped_only_if_its_raft_log_is_reset(reset):
-    given = context("consensus: raft\n")
+@pytest.mark.parametrize(
+    ("reset", "sibling", "status"),
+    [
+        (False, None, "running"),
+        (True, None, "exited"),
+        (True, SiblingCluster(frozenset({"db-1"}), 17, serves_clients=False), "running"),
+    ],
+    ids=["no reset", "a later step starts it", "no step starts it"],
+)
+def test_patroni_is_stopped_only_for_a_reset_of_its_raft_log(reset, sibling, status):
+    given = replace(context("consensus: raft\n"), sibling=sibling)
     has_log = {type(consensus_store(given).data_fact()): lambda *_: Output(0, "")}
     host = with_docker(FakeHost("db-1", answers=has_log), host_paths(given).raft_dir)
     host.programs["test"] = lambda host, argv, _: Output(int(argv[1] not in host.directories), "")
     host.containers["patroni"] = {"State": {"Status": "running"}, "Config": {"Cmd": ["guard.py"]}}
     runtime = looking({"db-1": host}, given, lambda _: {DB_CONTAINERS.key: host.containers})
     first_primary.prepare_empty_store(runtime, "db-1", reset=reset)
-    assert host.containers["patroni"]["State"]["Status"] == ("exited" if reset else "running")
+    assert host.containers["patroni"]["State"]["Status"] == status
 
 
 @pytest.mark.parametrize(
