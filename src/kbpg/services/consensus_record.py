@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import json
+import shlex
 from dataclasses import asdict, dataclass
 from typing import cast, get_args
 
-from kbpg.common.errors import UsageError
+from kbpg.common.errors import Refused, UsageError
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
 from kbpg.inventory.model import ConsensusName
 from kbpg.inventory.rules.external_services import lacks_external_etcd
 from kbpg.services.data_directory import ownership_record_path
 from kbpg.services.files import FileFact
-from kbpg.services.state_file import CONSENSUS_STATE, newest_of
+from kbpg.services.state_file import CONSENSUS_STATE, DamagedState, newest_of
 
 _NAMES = get_args(ConsensusName)
 RESERVED_LEADER = "kbpg-former-primary"
@@ -53,11 +54,26 @@ def _ownership_fact(context: Context) -> FileFact:
 def find_record(context: Context, facts: Facts) -> ConsensusRecord:
     """A cluster that has only ever used Raft has no record. Empty hosts get the inventory's store."""
     names = [host.name for host in context.inventory.db]
-    # Every command reads this file, also in an emergency, so damage is not refused
-    copies = CONSENSUS_STATE.copies(context, facts, names, _parse_record, skip_damaged=True)
+    try:
+        copies = CONSENSUS_STATE.copies(context, facts, names, _parse_record)
+    except DamagedState as damaged:
+        # Every command reads this file, also in an emergency, so one intact copy is enough
+        copies = CONSENSUS_STATE.copies(context, facts, names, _parse_record, skip_damaged=True)
+        if not any(copies.values()):
+            raise _unknown_store_error(context, damaged) from None
     installed = any(facts.get_or_none(_ownership_fact(context), name) for name in names)
     default = IMPLIED_RECORD if installed else ConsensusRecord(context.inventory.consensus)
     return newest_of(copies.values()) or default
+
+
+def _unknown_store_error(context: Context, damaged: DamagedState) -> Refused:
+    record = ConsensusRecord(context.declared.consensus)
+    write = context.ssh_command(damaged.hosts[0], shlex.join(["tee", CONSENSUS_STATE.path(context)]))
+    return Refused(
+        damaged.message,
+        detail=[f"if the cluster uses {record.store} and no migration has begun, write the file again"],
+        hint=f"echo {shlex.quote(record.to_text().strip())} | {write}",
+    )
 
 
 def _parse_record(text: str) -> ConsensusRecord:

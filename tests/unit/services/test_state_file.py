@@ -1,8 +1,11 @@
 """Reading the hosts' copies of a state file."""
 
+import subprocess
+
 import pytest
 from tests.fakes.small_cluster import context, knowing
 
+from kbpg.common.errors import Refused
 from kbpg.services.consensus_record import ConsensusRecord, find_record
 from kbpg.services.files import FileState
 from kbpg.services.state_file import CONSENSUS_STATE, DamagedState, newest_of
@@ -38,3 +41,11 @@ def test_the_first_of_the_newest_copies_wins():
 def test_a_damaged_consensus_record_does_not_stop_a_command(text):
     intact = ConsensusRecord("etcd", "raft", 1)
     assert find_record(context(), facts_with(text, intact.to_text())) == intact
+
+
+@pytest.mark.external
+def test_without_an_intact_consensus_record_the_store_is_not_guessed():
+    with pytest.raises(Refused, match="is damaged") as refusal:
+        find_record(context(), facts_with("", None, "x"))
+    written = subprocess.check_output(["sh", "-c", f"ssh() {{ cat; }}; {refusal.value.hint}"], text=True)
+    assert find_record(context(), facts_with(written, None, "x")).store == context().inventory.consensus
