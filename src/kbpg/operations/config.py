@@ -80,10 +80,7 @@ class SettingsFact(SqlFact[Mapping[str, ServerSetting]]):
 
     login: Login
     live = True
-
-    @property
-    def query(self) -> str:
-        return _SETTINGS_QUERY
+    query = _SETTINGS_QUERY
 
     def parse(self, rows: Sequence[tuple[Any, ...]]) -> Mapping[str, ServerSetting]:
         return {row[0].lower(): ServerSetting(*row) for row in rows}
@@ -95,10 +92,9 @@ class FileErrorsFact(SqlFact[tuple[str, ...]]):
 
     login: Login
     live = True
-
-    @property
-    def query(self) -> str:
-        return "select coalesce(name, sourcefile), error from pg_catalog.pg_file_settings where error is not null"
+    query = (
+        "select coalesce(name, sourcefile), error from pg_catalog.pg_file_settings where error is not null"
+    )
 
     def parse(self, rows: Sequence[tuple[Any, ...]]) -> tuple[str, ...]:
         return tuple(f"{name}: {error}" for name, error in rows)
@@ -137,7 +133,7 @@ class TrialFact(ShellFact[ValueValidation]):
         return f"{shlex.join(asked)} 2>&1"
 
     def parse(self, output: Output) -> ValueValidation:
-        """Parse the output. Raises `NotKnown` if postgres did not run."""
+        """Raises `NotKnown` if postgres did not run."""
         lines = output.stdout.strip().splitlines()
         if output.ok:
             return ValueValidation(text=lines[-1] if lines else "")
@@ -155,9 +151,7 @@ class LibraryDirectoryFact(SqlFact[str]):
 
     login: Login
 
-    @property
-    def query(self) -> str:
-        return "select setting from pg_catalog.pg_config where name = 'PKGLIBDIR'"
+    query = "select setting from pg_catalog.pg_config where name = 'PKGLIBDIR'"
 
     def parse(self, rows: Sequence[tuple[Any, ...]]) -> str:
         return str(rows[0][0])
@@ -187,7 +181,7 @@ class LibrariesFact(ShellFact[tuple[str, ...]]):
         return "\n".join([f"{shlex.join([*DOCKER_EXEC, 'true'])} || exit 1", *found, "true"])
 
     def parse(self, output: Output) -> tuple[str, ...]:
-        """Parse the output. Raises `NotKnown` if the check could not run."""
+        """Raises `NotKnown` if the check could not run."""
         if not output.ok:
             raise NotKnown(f"could not check whether the libraries exist: {output.stderr.strip()}")
         return tuple(output.stdout.split())

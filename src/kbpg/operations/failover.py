@@ -120,7 +120,7 @@ def _check_candidate(seen: FailoverState) -> Refused | None:
         return Refused(f"cannot fail over to {seen.host}: {node}", hint=_suggest_other_candidate(seen))
     if isinstance(position, str):
         return Refused(f"cannot fail over to {seen.host}: {position}", hint=_suggest_other_candidate(seen))
-    if node.state not in ("running", "streaming", "in archive recovery"):
+    if not node.is_running:
         return Refused(
             f"cannot fail over to {seen.host}: its PostgreSQL is `{node.state}`",
             hint=_suggest_other_candidate(seen),

@@ -6,7 +6,7 @@ replica is promoted before the leader lock has been released or has expired.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from kbpg.cluster.node_progress import NodeProgress
@@ -107,24 +107,24 @@ def kill_container(host: Writer) -> None:
     host.run(["sh", "-c", _KILL, "kbpg-fence", PATRONI], timeout=20)
 
 
-def _await(
-    runtime: Runtime, seconds: float, condition: Callable[[Mapping[str, NodeStatus], set[str]], bool]
-) -> bool:
+def _await_release(runtime: Runtime, primary: str, seconds: float) -> bool:
     for _ in runtime.poll(seconds):
         nodes, views = _read_nodes(runtime)
-        if any(views.values()) and condition(nodes, _lock_holders(views)):
+        holders = _lock_holders(views)
+        is_released = primary not in holders and (holders or not any(n.receiving for n in nodes.values()))
+        if any(views.values()) and is_released:
             return True
     return False
 
 
 def await_successor(runtime: Runtime, plan: FencePlan) -> str:
     """Return the new primary once it has committed a write. Raises `KbpgError`."""
-
-    def is_released(nodes: Mapping[str, NodeStatus], holders: set[str]) -> bool:
-        return plan.primary not in holders and (bool(holders) or not any(n.receiving for n in nodes.values()))
-
     seconds = runtime.context.inventory.timers.ttl + PROMOTION_TIMEOUT
-    if plan.manual and _await(runtime, seconds, is_released) and not _lock_holders(_read_nodes(runtime)[1]):
+    if (
+        plan.manual
+        and _await_release(runtime, plan.primary, seconds)
+        and not _lock_holders(_read_nodes(runtime)[1])
+    ):
         positions = {
             name: found for name, found in read_wal_positions(runtime).items() if name in plan.replicas
         }

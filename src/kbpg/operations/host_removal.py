@@ -31,7 +31,6 @@ from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PGBACKREST, PGBACKREST_SERVER, host_paths
 from kbpg.services.membership import UnlistedHost, is_listening
 from kbpg.services.patroni import ConfigFact, NodeFact, streaming_replicas
-from kbpg.services.quorum import Consensus
 from kbpg.services.raft import move_raft_directory_aside
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.virtual_ip import AddressesFact
@@ -97,8 +96,7 @@ class Removal:
         """Notice that the machine at an old address is one of the inventory's."""
         if host.name in self._target.host_names or host.name not in self._runtime.hosts:
             return host
-        fact = AddressesFact()
-        own = self._runtime.read(fact, host.name) or {}
+        own = self._runtime.read(AddressesFact(), host.name) or {}
         moved = next((each.name for each in self._target.hosts if each.address in own), host.unlisted.moved)
         return replace(host, unlisted=replace(host.unlisted, moved=moved))
 
@@ -111,13 +109,13 @@ class Removal:
         listed = seen.hosts_listing(self._member_address(host)) or host.name in seen.responding_members
         return host.name in self._member_hosts and bool(listed or not seen.responding_members)
 
-    def _is_connected_member(self, host: HostToRemove, seen: Consensus) -> bool:
+    def _is_connected_member(self, host: HostToRemove) -> bool:
         address = self._member_address(host)
         if not self._has_member(host):
             return self._is_patroni_listening(host.entry.address)
         if host.name == self.primary and host.unlisted.loses_vote:  # it may be the only member
             return True
-        return any(status.partners.get(address) for status in seen.responding_members.values())
+        return any(status.partners.get(address) for status in self._consensus.responding_members.values())
 
     def _is_running(self, host: Host) -> bool:
         if host.name not in self._member_hosts:
@@ -151,9 +149,7 @@ class Removal:
 
     @property
     def _alive(self) -> list[HostToRemove]:
-        return [
-            each for each in self.hosts if each.was_db and self._is_connected_member(each, self._consensus)
-        ]
+        return [each for each in self.hosts if each.was_db and self._is_connected_member(each)]
 
     def require_safe(self) -> None:
         """Raise `Refused` unless the inventory's hosts can take over."""
@@ -247,9 +243,7 @@ class Removal:
             self._hand_over()
         if alive and not self._target.inventory.has_failover:
             patch_dynamic_config(self._runtime, self.primary, {"synchronous_mode_strict": False})
-        for host in sorted(
-            alive, key=lambda each: each.name in self._member_leaders(self._consensus), reverse=True
-        ):
+        for host in sorted(alive, key=lambda each: each.name in self._member_leaders(), reverse=True):
             self._remove_node(host)
         for host in self.hosts:
             self._uninstall(host)
@@ -266,9 +260,9 @@ class Removal:
                 f"{self.primary} became the primary instead", hint="run the same command again"
             )
 
-    @staticmethod
-    def _member_leaders(seen: Consensus) -> list[str]:
-        return [name for name, status in seen.responding_members.items() if status.state == "leader"]
+    def _member_leaders(self) -> list[str]:
+        members = self._consensus.responding_members
+        return [name for name, status in members.items() if status.state == "leader"]
 
     def _remove_node(self, host: HostToRemove) -> None:
         """Stop Patroni, and remove its member. The last but one member must leave while it can still vote."""

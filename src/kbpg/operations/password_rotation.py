@@ -103,7 +103,9 @@ class RotatingSite:
     apply: ApplySteps
 
     def run(self, step: Step, *, watched: bool = True) -> None:
-        _raise_if_failed(self.apply([step], watched=watched))
+        report = self.apply([step], watched=watched)
+        if report.has_failures:
+            raise RotationStepFailed(report)
 
 
 def rotate(sites: Sequence[RotatingSite], names: Collection[str], pause_options: PauseOptions) -> list[str]:
@@ -130,7 +132,7 @@ def rotate(sites: Sequence[RotatingSite], names: Collection[str], pause_options:
     cost: list[str] = []
     if rotation.ROTATED_SEPARATELY in names:
         for each in reversed(sites):
-            write = partial(_write_patroni_files, each.apply)
+            write = partial(_write_patroni_files, each)
             paused = _all_proxies(sites)
             cost += store_operations(each.runtime).change_password(write, pause_options, paused)
         # This is all that etcd needs. With Raft it records the files that an interrupted run did not record
@@ -169,14 +171,9 @@ def _in_replication_order(sites: Sequence[RotatingSite]) -> Iterator[RotatingSit
         yield each
 
 
-def _write_patroni_files(apply: ApplySteps, host: str) -> None:
+def _write_patroni_files(site: RotatingSite, host: str) -> None:
     """Write Patroni's files on a host without reloading them. Clients may be paused meanwhile."""
-    _raise_if_failed(apply([steps.patroni_files_step(host)], watched=False))
-
-
-def _raise_if_failed(report: Report) -> None:
-    if report.has_failures:
-        raise RotationStepFailed(report)
+    site.run(steps.patroni_files_step(host), watched=False)
 
 
 def _wake_all_patronis(runtime: Runtime) -> None:

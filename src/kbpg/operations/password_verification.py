@@ -44,7 +44,6 @@ from kbpg.steps.resources.patroni import RELOAD_MARGIN
 
 WORKERS = 16
 """Number of endpoints that are tested concurrently."""
-_QUERY = sql.PING
 _CONSOLE = "show version"
 _DATABASES = "select datname from pg_catalog.pg_database where datallowconn"
 
@@ -192,9 +191,9 @@ def _endpoints_for_password(runtime: Runtime, name: str) -> Iterator[LoginEndpoi
     ports = context.inventory.ports
     own = context.credentials
     on_servers = {
-        "POSTGRES_SUPERPASS": (own.superuser, _QUERY),
+        "POSTGRES_SUPERPASS": (own.superuser, sql.PING),
         "POSTGRES_REPLICATION_PASS": (REPLICATION_USER, ""),
-        "POSTGRES_REWIND_PASS": (REWIND_USER, _QUERY),
+        "POSTGRES_REWIND_PASS": (REWIND_USER, sql.PING),
     }
     if name in on_servers:
         user, query = on_servers[name]
@@ -256,7 +255,7 @@ def _application_role_endpoints(runtime: Runtime, name: str, user: str) -> Itera
 
 
 def _pooled_endpoints(
-    runtime: Runtime, name: str, proxy: str, user: str, database: str, query: str = _QUERY
+    runtime: Runtime, name: str, proxy: str, user: str, database: str, query: str = sql.PING
 ) -> Iterator[LoginEndpoint]:
     """Yield an endpoint for each PgBouncer process. A rotation starts only if the inventory has been applied."""
     inventory = runtime.context.inventory
@@ -273,7 +272,7 @@ def _sql_endpoint(
     user: str,
     database: str,
     port: int,
-    query: str = _QUERY,
+    query: str = sql.PING,
     address: str | None = None,
 ) -> LoginEndpoint:
 

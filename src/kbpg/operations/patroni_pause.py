@@ -14,7 +14,7 @@ from typing import NoReturn
 from kbpg.cluster.patroni_change import UNKNOWN_OUTCOME_TIMEOUT, OutcomeUnknown, patch_dynamic_config
 from kbpg.common.errors import ConnectionLost, HostError, KbpgError, NotConverged
 from kbpg.common.wait import Poll
-from kbpg.engine.facts import Facts, NotKnown
+from kbpg.engine.facts import Facts
 from kbpg.engine.model import POLL_INTERVAL, Runtime
 from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY, ConfigFact, NodeFact
 from kbpg.steps.resources.patroni import RELOAD_MARGIN
@@ -87,7 +87,7 @@ def _set_pause_and_confirm(runtime: Runtime, *, paused: bool) -> PauseObservatio
     elif changed:
         _request_resume(runtime, answering)
     for _ in Poll(2 * runtime.context.inventory.timers.loop_wait + RELOAD_MARGIN, POLL_INTERVAL):
-        odd, silent = find_pause_mismatches(runtime, node, paused)
+        odd, silent = find_pause_mismatches(runtime, paused)
         # A node that responded earlier may be busy applying this very change
         if not (odd or silent.keys() & {*answering}):
             break
@@ -159,9 +159,10 @@ def _utc_timestamp() -> str:
     return f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
-def find_pause_mismatches(runtime: Runtime, node: NodeFact, paused: bool) -> tuple[list[str], dict[str, str]]:
+def find_pause_mismatches(runtime: Runtime, paused: bool) -> tuple[list[str], dict[str, str]]:
     """Return the nodes whose pause state differs from `paused`, and the unresponsive nodes with the reason."""
     names = runtime.context.db_names
+    node = NodeFact(runtime.context.inventory.ports.patroni)
     facts = runtime.refresh_facts(dict.fromkeys(names, (node,)))
     odd = [name for name in names if (found := facts.get_or_none(node, name)) and found.paused is not paused]
     return odd, _unresponsive_node_errors(facts, node, names)
@@ -170,8 +171,6 @@ def find_pause_mismatches(runtime: Runtime, node: NodeFact, paused: bool) -> tup
 def _unresponsive_node_errors(facts: Facts, node: NodeFact, names: list[str]) -> dict[str, str]:
     found = {}
     for name in names:
-        try:
-            facts.get(node, name)
-        except NotKnown as reason:
-            found[name] = f"{name}: {reason.reason}"
+        if error := facts.get_error(node, name):
+            found[name] = f"{name}: {error.reason}"
     return found

@@ -28,14 +28,10 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import POLL_INTERVAL, Runtime
 from kbpg.engine.options import Options
 from kbpg.engine.transport.trust import OLD_SUFFIX
-from kbpg.operations.reinit import (
-    CLONE_STALL_TIMEOUT,
-    describe_manual_command,
-    patroni_stopped,
-)
+from kbpg.operations.reinit import CLONE_STALL_TIMEOUT, patroni_stopped
 from kbpg.services.checkpointer import restart_patroni_container, stop_patroni_container
 from kbpg.services.consensus import Raft, member_addresses
-from kbpg.services.data_directory import DataFact, ownership_record_path, parse_json_object
+from kbpg.services.data_directory import DataFact, Ownership, ownership_record_path
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.files import FileFact, directory_timestamp
 from kbpg.services.haproxy import HaproxyFact
@@ -88,7 +84,7 @@ def reset_raft_log(runtime: Runtime, host: str) -> str:
             detail=read_log_tail(runtime, PATRONI, host),
             hint="kbpg consensus status",
         )
-    gone = describe_manual_command(runtime, host, f"rm -rf {aside}")
+    gone = runtime.context.ssh_command(host, f"rm -rf {aside}")
     return f"{host} has rejoined Raft with a log from the other members; to remove the old log later: {gone}"
 
 
@@ -363,9 +359,7 @@ class Rebuild:
         for name in self.names:
             states[name] = patroni_container_state(facts.get_or_none(DB_CONTAINERS, name))
             record, left = facts.get_or_none(self._record, name), facts.get_or_none(note, name)
-            recorded[name] = str(
-                parse_json_object(record.text if record else None).get("system_identifier") or ""
-            )
+            recorded[name] = Ownership.from_record(record.text if record else None).system_identifier
             started = started or rebuild_start_time(left)
         lost = tuple(name for name in self._voters if name not in runtime.hosts)
         lost += self._former_voters()
@@ -510,7 +504,7 @@ class Rebuild:
         runtime = self.runtime
         progress.record()
         progress.begin(RaftRebuildPhase.STOP_NODES, hosts=", ".join(self.names))
-        self._run_on_each_host(self._stop_patroni)
+        self._run_on_each_host(lambda name: stop_patroni_container(runtime, name))
         positions = self._read_wal_positions({})
         chosen = most_advanced_host(positions)
         if chosen is None or describe_unknown_positions(positions, self._without):
@@ -519,7 +513,7 @@ class Rebuild:
             runtime.say(f"{name}: {position}{', the most advanced' if name == chosen else ''}")
         progress.begin(RaftRebuildPhase.MOVE_ASIDE)
         for name in self._siblings:
-            self._stop_patroni(name)
+            stop_patroni_container(runtime, name)
             move_raft_directory_aside(runtime.hosts[name], self._raft, progress.state.id)
         self._run_on_each_host(
             lambda name: move_raft_directory_aside(runtime.hosts[name], self._raft, progress.state.id)
@@ -555,9 +549,6 @@ class Rebuild:
         left.append(f"no Raft directory was moved; started again: {', '.join(again) or 'none'}")
         why = describe_unknown_positions(positions, self._without) or "could not read the data of any node"
         return Refused(f"cannot rebuild Raft: {why}", detail=left)
-
-    def _stop_patroni(self, name: str) -> None:
-        stop_patroni_container(self.runtime, name)
 
     def _write_patroni_config(self, name: str, text: str) -> None:
         context = self._context

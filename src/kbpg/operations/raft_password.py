@@ -66,8 +66,6 @@ from kbpg.services.raft import RaftPasswordMismatch, fetch_raft_status
 from kbpg.steps.resources.container import read_log_tail
 
 # --- Order of the Raft password change ---
-# Members with different passwords cannot communicate, so each side sees the other as down. At most one side has a
-# majority, and no node is promoted without one.
 
 
 @dataclass(frozen=True)
@@ -314,8 +312,7 @@ def _require_unpaused(runtime: Runtime) -> None:
     Raises `NotConverged` if no node responds.
     """
     names = runtime.context.db_names
-    node = NodeFact(runtime.context.inventory.ports.patroni)
-    odd, silent = find_pause_mismatches(runtime, node, paused=False)
+    odd, silent = find_pause_mismatches(runtime, paused=False)
     if odd:
         raise Refused(
             "cannot restart nodes while Patroni is paused", hint=f"kbpg resume, then {RESUME_COMMAND}"

@@ -18,9 +18,9 @@ from kbpg.engine.lock import HostLocks
 from kbpg.engine.model import Impact, Runtime
 from kbpg.engine.transport.reconnecting import ReconnectingHosts
 from kbpg.operations import package_setup
+from kbpg.operations.patroni_pause import find_pause_mismatches
 from kbpg.services.layout import PGBOUNCER
 from kbpg.services.machine import read_system_info
-from kbpg.services.patroni import NodeFact
 from kbpg.steps import s03_haproxy, s04_pgbouncer
 from kbpg.steps.resources import system
 from kbpg.steps.resources.rolling import OneNodeAtATime
@@ -45,10 +45,8 @@ def next_host_to_reboot(runtime: Runtime, remaining: list[str]) -> str:
 
 
 def require_not_paused(runtime: Runtime) -> None:
-    names = runtime.context.db_names
-    node = NodeFact(runtime.context.inventory.ports.patroni)
-    facts = runtime.refresh_facts(dict.fromkeys(names, (node,)))
-    if any((status := facts.get_or_none(node, each)) and status.paused for each in names):
+    paused_nodes, _ = find_pause_mismatches(runtime, paused=False)
+    if paused_nodes:
         raise Refused("Patroni is paused, and would not start PostgreSQL again", hint="kbpg resume")
 
 

@@ -20,7 +20,6 @@ from kbpg.cluster.restart import await_rewind
 from kbpg.common.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
-from kbpg.engine.transport.host import format_ssh_command
 from kbpg.operations.tablespaces import FILE_OPERATION_TIMEOUT, clear_tablespaces, read_tablespace_locations
 from kbpg.services.checkpointer import restart_patroni_container, stop_patroni_container
 from kbpg.services.consensus import consensus_store, member_addresses
@@ -144,7 +143,7 @@ def reinitialize_keeping_old_data(runtime: Runtime, host: str) -> str:
         seen, kept = _make_room_for_clone(runtime, watch, host, keep=True)
     runtime.say(f"{host}: the old data is kept in {', '.join(kept)}")
     await_streaming(runtime, host)
-    gone = describe_manual_command(runtime, host, shlex.join(["rm", "-rf", *kept]))
+    gone = runtime.context.ssh_command(host, shlex.join(["rm", "-rf", *kept]))
     return (
         f"{host} was reinitialized from {seen.single_primary}; "
         f"to remove the old data when no longer needed: {gone}"
@@ -186,7 +185,7 @@ def _start_patroni_after_error(
         _run_docker_on_patroni_container(runtime, host, *words)
     except HostError as problem:
         if isinstance(error, KbpgError):
-            command = describe_manual_command(runtime, host, f"docker start {PATRONI}")
+            command = runtime.context.ssh_command(host, f"docker start {PATRONI}")
             error.detail = (
                 *error.detail,
                 f"could not start Patroni again: {problem.reason}; once that is fixed, run: {command}",
@@ -210,17 +209,10 @@ def _manual_reinit_hint(runtime: Runtime, host: str) -> str:
     path = host_paths(runtime.context).pgdata
     command = f"docker stop {PATRONI} && mv {path} {path}.old && docker start {PATRONI}"
     return (
-        f"if you are sure that its data is not needed: {describe_manual_command(runtime, host, command)}; if "
+        f"if you are sure that its data is not needed: {runtime.context.ssh_command(host, command)}; if "
         "it is the most advanced "
         "copy, data that exists only there becomes unavailable"
     )
-
-
-def describe_manual_command(runtime: Runtime, host: str, command: str) -> str:
-    """Return the command line that runs `command` as root on the host."""
-    inventory = runtime.context.inventory
-    found = inventory.host(host)
-    return format_ssh_command(host, str(found.address), inventory.ssh_settings_for(found), command)
 
 
 def require_safe_to_stop_patroni(runtime: Runtime, watch: ReplicaInspector, seen: ReplicaState) -> None:

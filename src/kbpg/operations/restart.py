@@ -80,5 +80,5 @@ def restart_nodes(
 
 def _has_pending_restart(runtime: Runtime, node: NodeFact) -> bool:
     """Return whether a restart is still pending here: a switchover has already restarted the old primary."""
-    status = runtime.refresh_facts({runtime.place: [node]}).get_or_none(node)
+    status = runtime.read(node, runtime.place)
     return status is None or status.pending_restart

@@ -93,7 +93,7 @@ def resolve(runtime: Runtime, plan: Resolution) -> dict[str, list[str]]:
     tablespaces = read_tablespace_locations(runtime, plan.primary)
     try:
         disconnected = _pause(runtime, plan)
-        kept = {name: _move_data_aside(runtime, name, list(tablespaces)) for name in plan.replaced}
+        kept = {name: _move_data_aside(runtime, name, tablespaces) for name in plan.replaced}
         for name in (each for each in disconnected if each not in plan.replaced):
             runtime.say(f"{name}: restarting Patroni, which has lost contact with the consensus store")
             _restart_patroni(runtime, name)
@@ -111,13 +111,11 @@ def resolve(runtime: Runtime, plan: Resolution) -> dict[str, list[str]]:
 
 def _pause(runtime: Runtime, plan: Resolution) -> list[str]:
     """Pause Patroni, and return the nodes that do not notice. They may be why there is a split brain."""
-    inventory = runtime.context.inventory
-    node = NodeFact(inventory.ports.patroni)
     for name in plan.branches:
         with suppress(HostError):
             patch_dynamic_config(runtime, name, {"pause": True}, insist=False)
-    for _ in runtime.poll(inventory.timers.ttl, each=[plan.primary]):
-        running, silent = patroni_pause.find_pause_mismatches(runtime, node, paused=True)
+    for _ in runtime.poll(runtime.context.inventory.timers.ttl, each=[plan.primary]):
+        running, silent = patroni_pause.find_pause_mismatches(runtime, paused=True)
         if not running:
             break
     if {*running, *silent} == set(runtime.context.db_names):

@@ -101,9 +101,6 @@ from kbpg.steps.resources.system import SYSCTL_FILE as SYSCTLS
 
 _SERVER = re.compile(r"^\s*server\s+\S+\s+([0-9a-fA-F.:]+):\d+", re.MULTILINE)
 
-NO_OWNER = Ownership()
-"""The ownership of a host that has no record."""
-
 
 @dataclass(frozen=True)
 class HostFootprint:
@@ -116,7 +113,7 @@ class HostFootprint:
     containers: Mapping[str, Mapping[str, Any]]
     images: Mapping[str, Image]
     data: DataState | None = None
-    owner: Ownership = NO_OWNER
+    owner: Ownership = field(default_factory=Ownership)
     size: int = 0
     routes: frozenset[str] = frozenset()
     problem: str | None = None
@@ -403,7 +400,7 @@ class RemovedItems:
     items: dict[str, list[str]] = field(default_factory=dict)
 
     def record_removed(self, host: str, what: str) -> None:
-        """Record a removed item. May be called for several hosts concurrently."""
+        """May be called for several hosts concurrently."""
         self.items.setdefault(host, []).append(what)
 
 

@@ -43,7 +43,6 @@ def client_limit(inventory: Inventory, proxy: str, facts: Facts) -> int:
 
 
 def _memory_for_pgbouncer(inventory: Inventory, proxy: str, facts: Facts) -> int:
-    is_db_host = any(host.name == proxy for host in inventory.db)
-    percent = MEMORY_PERCENT_BESIDE_POSTGRESQL if is_db_host else MEMORY_PERCENT
+    percent = MEMORY_PERCENT_BESIDE_POSTGRESQL if inventory.is_db(proxy) else MEMORY_PERCENT
     share = facts.get(HardwareFact(), proxy).memory * percent // 100
     return min(share, pgbouncer_memory_limit(inventory) or share)

@@ -35,7 +35,6 @@ class UriKind(StrEnum):
 
     @property
     def is_pooled(self) -> bool:
-        """Return whether it goes through PgBouncer."""
         return self in (UriKind.POOLED, UriKind.READ_ONLY_POOLED)
 
 
@@ -156,9 +155,7 @@ def _libpq_options(to: Endpoint) -> dict[str, str]:
     options = tls_verify_options(to.ca_file)
     options["connect_timeout"] = str(to.connect_timeout)
     options |= {name: str(value) for name, value in to.tcp_options.items()}
-    if to.read_write:
-        options["target_session_attrs"] = "read-write"
-    return options | _read_only_options(to)
+    return options | _read_write_options(to) | _read_only_options(to)
 
 
 def _read_only_options(to: Endpoint) -> dict[str, str]:

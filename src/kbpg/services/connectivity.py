@@ -71,12 +71,10 @@ class ConnectivityFact(CallFact[Mapping[Endpoint, PortState]]):
 class FirewallNameFact(ShellFact[str]):
     """The firewall front end that is active on a host: "ufw", "firewalld" or ""."""
 
-    @property
-    def script(self) -> str:
-        return (
-            "if [ -e /etc/ufw/ufw.conf ] && grep -qi '^ENABLED=yes' /etc/ufw/ufw.conf; then echo ufw; "
-            "elif [ -d /run/firewalld ]; then echo firewalld; fi"
-        )
+    script = (
+        "if [ -e /etc/ufw/ufw.conf ] && grep -qi '^ENABLED=yes' /etc/ufw/ufw.conf; then echo ufw; "
+        "elif [ -d /run/firewalld ]; then echo firewalld; fi"
+    )
 
     def parse(self, output: Output) -> str:
         return output.stdout.strip()
@@ -93,7 +91,6 @@ class BlockedPorts:
         return f"{self.source.name} cannot reach port {', '.join(map(str, self.ports))}"
 
     def firewall_allow_commands(self, firewall: str) -> list[str]:
-        """Return the commands that open these ports."""
         address = self.source.address
         ports = ",".join(map(str, self.ports))
         if firewall == "ufw":

@@ -191,11 +191,10 @@ class Raft(ConsensusStore):
         return AnyEntryFact(self.data_directory, ("*.journal", NEW_CLUSTER_FLAG))
 
     def reset_member(self, host: Writer, when: str) -> str:
-        directory = host_paths(self.context).raft_dir
         fact = self.data_fact()
         has_data = fact.parse(host.read([fact])[fact.key])
-        aside = raft.move_raft_directory_aside(host, directory, when) if has_data else ""
-        host.write(f"{directory}/{NEW_CLUSTER_FLAG}", b"", owner=OWNER, mode=0o600)
+        aside = raft.move_raft_directory_aside(host, self.data_directory, when) if has_data else ""
+        host.write(f"{self.data_directory}/{NEW_CLUSTER_FLAG}", b"", owner=OWNER, mode=0o600)
         return aside
 
     def request_removal(self, host: Writer, address: str) -> str:
@@ -244,7 +243,7 @@ class Etcd(ConsensusStore):
         return AnyEntryFact(f"{self.data_directory}/data/member", ("wal",))
 
     def reset_member(self, host: Writer, when: str) -> str:
-        data = f"{host_paths(self.context).etcd_data_dir}/data"
+        data = f"{self.data_directory}/data"
         host.run(["docker", "rm", "--force", "--volumes", ETCD], check=False)
         if not host.run(["test", "-e", data], check=False).ok:
             return ""

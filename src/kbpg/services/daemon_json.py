@@ -10,7 +10,7 @@ from typing import Any
 
 _SPACE = re.compile(r"[ \t\r\n]*")
 _ENCODINGS = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
+    (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
@@ -67,7 +67,6 @@ def update_setting(content: bytes, name: str, value: bool | None) -> bytes:
 def _decode_with_bom(content: bytes) -> tuple[str, str, bytes]:
     """Return the text, its encoding and its byte order mark, which Windows editors write."""
     mark, encoding = next(((m, e) for m, e in _ENCODINGS if content.startswith(m)), (b"", "utf-8"))
-    encoding = "utf-8" if mark == codecs.BOM_UTF8 else encoding
     try:
         return content[len(mark) :].decode(encoding), encoding, mark
     except UnicodeDecodeError as error:

@@ -86,7 +86,6 @@ class FileFact(ShellFact[FileState | None]):
 
     @staticmethod
     def together(questions: Sequence[FileFact]) -> CombinedQueries:
-        """Read several files with one `stat`."""
         contents = [question._content_script for question in questions]
         return batch_stat_script([question.path for question in questions], _STAT, contents)
 

@@ -134,10 +134,7 @@ class CheckedFact(ShellFact[bool]):
 
     key = "haproxy:checked"
     live = True
-
-    @property
-    def script(self) -> str:
-        return SHOW_SERVERS_STATE
+    script = SHOW_SERVERS_STATE
 
     def parse(self, output: Output) -> bool:
         return not {*parse_server_state_column(output, "srv_check_status")} & _NOT_CHECKED

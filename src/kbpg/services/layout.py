@@ -111,7 +111,6 @@ class Layout:
         self.log_shipper_dir = f"{base}/log-shipper"
         """The log shipper, its certificates and its progress."""
         self.markers_dir = f"{self.state_dir}/loaded"
-        """The directory of the markers, one for each container."""
         self.saved_logs_dir = f"{self.state_dir}/logs"
         """The saved logs of removed containers."""
         self.shutdown_script = f"{self.state_dir}/end-containers.sh"
@@ -128,7 +127,6 @@ class Layout:
 
 
 def host_paths(context: Context) -> Layout:
-    """Return the paths for the inventory's base_dir."""
     return Layout(context.inventory.cluster.base_dir)
 
 

@@ -116,8 +116,6 @@ seeks back in the file after each line, and the preceding lines may have changed
 
 @dataclass(frozen=True)
 class SystemFact(ShellFact[System]):
-    """The host's `System`."""
-
     asks_docker = True
 
     @property
@@ -161,9 +159,7 @@ def cpu_architecture(facts: Facts, host: str) -> str:
 def read_system_info(runtime: Runtime) -> System | None:
     """Return the `System` of the site's host, reading it again if it is not cached; None if it cannot be read."""
     fact = SystemFact()
-    return runtime.facts.get_or_none(fact) or runtime.refresh_facts({runtime.place: (fact,)}).get_or_none(
-        fact
-    )
+    return runtime.facts.get_or_none(fact) or runtime.read(fact, runtime.place)
 
 
 def _parse_docker_daemon(said: dict[str, str], info: dict[str, Any]) -> DockerDaemon:

@@ -197,7 +197,6 @@ class NodeStatus:
 
     @property
     def is_primary(self) -> bool:
-        """Return whether this node runs PostgreSQL as the primary."""
         return self.role in LEADER_ROLES and self.state == "running"
 
     @property

@@ -233,8 +233,6 @@ class PgBouncerStatus:
 
 
 class PoolerFact(ConsoleFact[PgBouncerStatus]):
-    """PgBouncer's status."""
-
     def read(self, console: AdminConsole) -> PgBouncerStatus:
         version = console.processes[0].connection.info.parameter_status("server_version") or ""
         return PgBouncerStatus(

@@ -263,12 +263,11 @@ class _RaftConnection:
         self._stream = stream
         self._cipher = cipher
         self._mine = os.urandom(32)
-        self._theirs = b""
 
     def request(self, message: list[str]) -> Any:
         self._send(self._mine)
-        self._theirs = self._receive()
-        self._send((self._theirs, message))
+        theirs = self._receive()
+        self._send((theirs, message))
         return self._receive()
 
     def _send(self, message: object) -> None:
@@ -317,10 +316,7 @@ class RaftPatchFact(ContainerProbe[bool]):
 
     container = PATRONI
     shortcut = 'ls "$root/usr/local/share/kbpg/"'
-
-    @property
-    def script(self) -> str:
-        return f"docker exec {PATRONI} sh -c 'ls /usr/local/share/kbpg; true'"
+    script = f"docker exec {PATRONI} sh -c 'ls /usr/local/share/kbpg; true'"
 
     def parse(self, output: Output) -> bool:
         if not output.ok:

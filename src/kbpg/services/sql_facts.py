@@ -16,12 +16,10 @@ class RolesFact(SqlFact[Mapping[str, Mapping[str, Any]]]):
 
     login: Login
 
-    @property
-    def query(self) -> str:
-        return (
-            "select rolname, rolcanlogin, rolsuper, rolreplication, rolpassword,"
-            " rolvaliduntil is null or rolvaliduntil > now() from pg_catalog.pg_authid"
-        )
+    query = (
+        "select rolname, rolcanlogin, rolsuper, rolreplication, rolpassword,"
+        " rolvaliduntil is null or rolvaliduntil > now() from pg_catalog.pg_authid"
+    )
 
     def parse(self, rows: Sequence[tuple[Any, ...]]) -> Mapping[str, Mapping[str, Any]]:
         names = ("login", "superuser", "replication", "verifier", "valid")

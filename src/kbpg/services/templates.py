@@ -97,11 +97,7 @@ def sql_identifier(value: str) -> str:
 
 def pgbouncer_ini(value: object) -> str:
     """Quote a connection string value for pgbouncer.ini: single quotes, doubled inside."""
-    return (
-        "'"
-        + _reject_characters(str(_reject_secret(value)), "pgbouncer.ini", "\0\n\r").replace("'", "''")
-        + "'"
-    )
+    return "'" + _single_line(value, "pgbouncer.ini").replace("'", "''") + "'"
 
 
 def userlist(value: str) -> str:
@@ -111,16 +107,12 @@ def userlist(value: str) -> str:
 
 def haproxy(value: object) -> str:
     """Quote a word for haproxy.cfg with strong quotes, in which only the quote itself is special."""
-    return (
-        "'"
-        + _reject_characters(str(_reject_secret(value)), "haproxy.cfg", "\0\n\r").replace("'", "'\\''")
-        + "'"
-    )
+    return "'" + _single_line(value, "haproxy.cfg").replace("'", "'\\''") + "'"
 
 
 def pgbackrest(value: object) -> str:
     """Check a value for pgbackrest.conf, which takes the rest of the line after the = and trims whitespace."""
-    text = _reject_characters(str(_reject_secret(value)), "pgbackrest.conf", "\0\n\r")
+    text = _single_line(value, "pgbackrest.conf")
     if text != text.strip():
         raise ValueError("a value begins or ends with whitespace, which is not allowed in pgbackrest.conf")
     return text
@@ -134,13 +126,7 @@ def fingerprint(value: str) -> str:
 
 def dockerfile(value: object) -> str:
     """Return a double-quoted word of a Dockerfile instruction, with variables taken literally."""
-    return (
-        '"'
-        + _DOCKER_SPECIAL.sub(
-            r"\\\1", _reject_characters(str(_reject_secret(value)), "a Dockerfile", "\0\n\r")
-        )
-        + '"'
-    )
+    return '"' + _DOCKER_SPECIAL.sub(r"\\\1", _single_line(value, "a Dockerfile")) + '"'
 
 
 def reveal(context: Context, secret: Secret) -> str:
@@ -237,6 +223,10 @@ def _reject_characters(text: str, language: str, refused: str) -> str:
     if any(character in text for character in refused):
         raise ValueError(f"a value contains a character that is not allowed in {language}")
     return text
+
+
+def _single_line(value: object, language: str) -> str:
+    return _reject_characters(str(_reject_secret(value)), language, "\0\n\r")
 
 
 def _yaml_escape(found: re.Match[str]) -> str:

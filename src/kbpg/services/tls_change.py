@@ -38,7 +38,6 @@ class TlsFact(ShellFact[frozenset[str]]):
         )
 
     def parse(self, output: Output) -> frozenset[str]:
-        """Parse one line per file."""
         if not output.ok:
             raise NotKnown("could not read the configuration files")
         return frozenset(
@@ -64,13 +63,6 @@ def _tls_mode_fact(context: Context) -> TlsFact:
 def tls_mode_facts(context: Context) -> dict[str, list[Fact[object]]]:
     """Return, by host, the facts that show which TLS modes its files were written for."""
     return {host.name: [_tls_mode_fact(context)] for host in context.inventory.hosts}
-
-
-def _read_tls_modes(fact: TlsFact, host: Reader) -> frozenset[str]:
-    try:
-        return fact.parse(host.read([fact])[fact.key])
-    except NotKnown as error:
-        raise HostError(host.name, error.reason) from error
 
 
 def is_tls_mode_changing(
@@ -109,7 +101,11 @@ def is_plaintext_allowed(context: Context, host: Reader) -> bool:
     if host.trust and host.trust.changing:
         return True
     fact = TlsFact((_patroni_config_path(context),))
-    return bool(_read_tls_modes(fact, host) - {context.inventory.tls.mode})
+    try:
+        modes = fact.parse(host.read([fact])[fact.key])
+    except NotKnown as error:
+        raise HostError(host.name, error.reason) from error
+    return bool(modes - {context.inventory.tls.mode})
 
 
 def refuse_partial_tls_change(context: Context, part: str) -> None:
