@@ -104,7 +104,7 @@ class Node:
                     getattr(self.script, verb)(*map(Path, paths))
                 except OSError as error:
                     return Output(1, "", str(error))
-                self.answers.setdefault(data_copy.CopyFact.key, data_copy.CopyStatus(0, 0, ""))
+                self.answers.setdefault(data_copy.CopyFact().key, data_copy.CopyStatus(0, 0, ""))
             case ["sh", "-c", text, *words, _]:
                 stubs = "mountpoint() { :; }; systemctl() { :; }; alias systemd-escape='echo v.mount; :'\n"
                 text = stubs + text.replace("/run/systemd/system", "/")
@@ -224,7 +224,7 @@ def test_the_node_stays_stopped_while_the_rename_may_still_happen(node, script):
     ],
 )
 def test_a_failed_copy_is_not_used(node, clock, output, message):
-    node.answers[data_copy.CopyFact.key] = data_copy.CopyFact().parse(output)
+    node.answers[data_copy.CopyFact().key] = data_copy.CopyFact().parse(output)
     with pytest.raises(HostError, match=message):
         node.move()
     node.assert_runs_in("postgres")
