@@ -54,12 +54,8 @@ def reset(ctx: typer.Context, name: SlotName) -> None:
         )
         with open_session_with_spinner(options, console, "slots reset", CHANGE_SLOT_NEEDS) as session:
             reset_slot(runtime_for_session(session, console), name)
-        if options.json:
-            console.print_json({"reset": name})
-        else:
-            console.print_result(
-                [Line(f"reset slot {name}; now let its consumer copy the data again", Style.GOOD)]
-            )
+        lines = [Line(f"reset slot {name}; now let its consumer copy the data again", Style.GOOD)]
+        console.report({"reset": name}, lines)
 
 
 @app.command()
@@ -72,11 +68,8 @@ def drop(ctx: typer.Context, name: SlotName) -> None:
         with open_session_with_spinner(options, console, "slots drop", CHANGE_SLOT_NEEDS) as session:
             drop_slot(runtime_for_session(session, console), name)
             listed = name in session.context.inventory.slot_names
-        if options.json:
-            console.print_json({"dropped": name})
-        else:
-            again = "; it is still in the inventory, so apply-all will create it again" if listed else ""
-            console.print_result([Line(f"dropped slot {name}{again}", Style.GOOD)])
+        again = "; it is still in the inventory, so apply-all will create it again" if listed else ""
+        console.report({"dropped": name}, [Line(f"dropped slot {name}{again}", Style.GOOD)])
 
 
 def describe_slots(found: ClusterSlots) -> list[dict[str, Any]]:

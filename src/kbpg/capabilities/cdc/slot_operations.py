@@ -212,7 +212,6 @@ def require_slots_on_replicas(runtime: Runtime, candidate: str) -> None:
     A replica lacks them for a few seconds after it was cloned or rewound. Raises `Refused`.
     """
     listed = runtime.context.inventory.slot_names
-    missing = list[str]()
     if not listed and not runtime.context.sibling:
         return
     for _ in runtime.poll(_settle_timeout(runtime)):

@@ -133,14 +133,9 @@ select timeline, (select pg_read_file('pg_wal/' || timeline || '.history', true)
 
 @dataclass(frozen=True)
 class SlotsFact(SqlFact[NodeSlots]):
-    """The logical slots of a node."""
-
     login: Login
     live = True
-
-    @property
-    def query(self) -> str:
-        return _QUERY
+    query = _QUERY
 
     def parse(self, rows: Sequence[tuple[Any, ...]]) -> NodeSlots:
         timeline, history = rows[0][:2]

@@ -52,14 +52,8 @@ class Delivery:
 class DeliveryFact(ContainerProbe[Delivery]):
     container = LOG_SHIPPER
     live = True
-
-    @property
-    def script(self) -> str:
-        return f"docker exec {LOG_SHIPPER} cat {STATUS_FILE} && date '+ %s'"
-
-    @property
-    def shortcut(self) -> str:
-        return f"cat \"$root{STATUS_FILE}\" && date '+ %s'"
+    script = f"docker exec {LOG_SHIPPER} cat {STATUS_FILE} && date '+ %s'"
+    shortcut = f"cat \"$root{STATUS_FILE}\" && date '+ %s'"
 
     def parse(self, output: Output) -> Delivery:
         if not output.ok:

@@ -10,7 +10,7 @@ import yaml
 
 from kbpg.capabilities.monitoring import heartbeat
 from kbpg.capabilities.monitoring.alerts import INHIBITIONS
-from kbpg.common.errors import UsageError
+from kbpg.common.errors import UsageError, describe_os_error
 from kbpg.credentials import storage
 from kbpg.inventory.document import DocumentError, Node, format_value, parse_yaml
 
@@ -85,7 +85,7 @@ def _load_receivers_file(file: Path) -> Node:
     try:
         root, problems = parse_yaml(storage.read(file))
     except OSError as error:
-        raise UsageError(f"{file}: {(error.strerror or str(error)).lower()}", hint=hint) from error
+        raise UsageError(f"{file}: {describe_os_error(error)}", hint=hint) from error
     except DocumentError as error:
         raise UsageError(f"{file}:{error.problem.line}: {error.problem.text}", hint=hint) from error
     found = [f"{file}:{problem.line}: {problem.text}" for problem in problems]

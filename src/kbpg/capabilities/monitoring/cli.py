@@ -37,6 +37,7 @@ from kbpg.common.errors import (
     KbpgError,
     Refused,
     UsageError,
+    describe_os_error,
 )
 from kbpg.common.local import format_kbpg_command, replace_file
 from kbpg.common.parallel import parallel_map
@@ -283,7 +284,6 @@ def _run_checks_in_subprocess(options: Options) -> None:
 
 
 def _watch_once_command_line(options: Options) -> list[str]:
-    """Return the command line for one round, with the options of this process."""
     flags = {
         "--json": options.json,
         "--no-color": not options.color,
@@ -309,11 +309,7 @@ def _watch_once_command_line(options: Options) -> list[str]:
 @contextmanager
 def _treat_sigterm_as_interrupt() -> Iterator[None]:
     """Treat SIGTERM, with which systemd stops a service, like Ctrl-C."""
-
-    def raise_interrupt(signum: int, frame: object) -> None:
-        raise KeyboardInterrupt
-
-    before = signal.signal(signal.SIGTERM, raise_interrupt)
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         yield
     finally:
@@ -359,10 +355,8 @@ def write_monitoring_config(options: Options, directory: Path) -> None:
         prepare_report_directory(directory / DASHBOARD_DIRECTORY)
         for name in changed:
             _write_file(directory / name, files[name])
-        if options.json:
-            console.print_json({"directory": str(directory), "files": list(files), "written": changed})
-        else:
-            console.print_result(_format_next_steps(directory, context.inventory, list(files), changed))
+        document = {"directory": str(directory), "files": list(files), "written": changed}
+        console.report(document, _format_next_steps(directory, context.inventory, list(files), changed))
 
 
 def _read_file_if_exists(file: Path) -> bytes | None:
@@ -372,20 +366,19 @@ def _read_file_if_exists(file: Path) -> bytes | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise UsageError(f"{file}: {(error.strerror or str(error)).lower()}") from error
+        raise UsageError(f"{file}: {describe_os_error(error)}") from error
 
 
 def _write_file(file: Path, content: bytes) -> None:
     try:
         replace_file(file, content, mode=FILE_MODE)
     except OSError as error:
-        raise KbpgError(f"could not write {file}: {(error.strerror or str(error)).lower()}") from error
+        raise KbpgError(f"could not write {file}: {describe_os_error(error)}") from error
 
 
 def _format_next_steps(
     directory: Path, inventory: Inventory, files: Sequence[str], changed: Sequence[str]
 ) -> list[Line]:
-    """Return what was done, and what to do with the files."""
     own = ", ".join(name for name in files if not name.startswith(DASHBOARD_DIRECTORY))
     steps = [
         f"Prometheus: copy {own} into one directory and start it with them;",

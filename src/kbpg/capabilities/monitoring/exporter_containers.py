@@ -228,7 +228,6 @@ def _container_spec(context: Context, host: Host, exporter: Exporter) -> Contain
 
 
 def _web_config(*, encrypted: bool) -> bytes:
-    """Return the exporters' web.yml: HTTPS if the cluster uses TLS, otherwise HTTP."""
     if not encrypted:
         return b"{}\n"
     files = f"  cert_file: {TLS_DIRECTORY}/{CERTIFICATE}\n  key_file: {TLS_DIRECTORY}/{KEY}\n"

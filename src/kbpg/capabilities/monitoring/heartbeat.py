@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from kbpg.common.errors import UsageError
+from kbpg.common.errors import UsageError, describe_os_error
 from kbpg.credentials import storage
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ def read_url(file: Path) -> bytes:
     try:
         url = storage.read(file).strip()
     except OSError as error:
-        raise UsageError(f"{file}: {(error.strerror or str(error)).lower()}", hint=hint) from error
+        raise UsageError(f"{file}: {describe_os_error(error)}", hint=hint) from error
     if not re.fullmatch(rb"https?://(?!/)[!-~]+", url):
         raise UsageError(f"{file}: expected only a URL that starts with https:// or http://", hint=hint)
     return url + b"\n"

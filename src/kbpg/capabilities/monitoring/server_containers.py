@@ -233,7 +233,6 @@ def _config_validator(image: str, command: tuple[str, ...]) -> Callable[[Runtime
 
 
 def _reload_service(container: str, runtime: Runtime) -> None:
-    """Make a service reload its files without a restart."""
     runtime.host.run(["sh", "-c", HUP, "sh", container])
 
 

@@ -25,12 +25,8 @@ select avg(coalesce(nullif(pg_temp.uint16(page, 14), 0) - pg_temp.uint16(page, 1
 """)
 
 
-def load_pageinspect(transaction: ScratchTransaction) -> None:
-    transaction.define("pageinspect", _FUNCTIONS)
-
-
 def sample_free_share(transaction: ScratchTransaction, relation: str) -> float:
     """Return the share of a table or B-tree that is free space. Raises `psycopg.Error`."""
-    load_pageinspect(transaction)
+    transaction.define("pageinspect", _FUNCTIONS)
     [(share,)] = transaction.query(_FREE_SHARE.format(relation=relation, samples=SAMPLED_PAGES))
     return float(share)

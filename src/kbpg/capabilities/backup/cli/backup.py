@@ -52,7 +52,19 @@ def backup(
 @declares(READ_REACHABLE_HOSTS)
 def list_backups(ctx: typer.Context, repository_time: RepositoryTime = None) -> None:
     """List the backups, the recovery window, and any gaps in the WAL archive."""
-    raise typer.Exit(show_backup_list(ctx.obj, parse_repository_time(repository_time)))
+    options: Options = ctx.obj
+    as_of = parse_repository_time(repository_time)
+    with Console.from_options(options) as console:
+        with open_session_with_spinner(options, console, "backup list", READ_REACHABLE_HOSTS) as session:
+            found = backups.read_repository_contents(runtime_for_session(session, console), as_of)
+        if options.json:
+            console.print_json(_backup_list_to_json(found))
+        elif as_of and not found.own.backups:
+            console.print_result(
+                [Line(f"the bucket has no backup of this cluster as of {as_of}", Style.WARNING)]
+            )
+        else:
+            console.print_result(_format_backup_list(found))
 
 
 @app.command("check")
@@ -63,10 +75,8 @@ def check(ctx: typer.Context) -> None:
     with Console.from_options(options) as console:
         with open_session_with_spinner(options, console, "backup check", BACKUP_NEEDS) as session:
             backups.check_wal_archiving(runtime_for_session(session, console))
-        if options.json:
-            console.print_json({"archived": True})
-        else:
-            console.print_result([Line("a WAL segment was archived to every repository", Style.GOOD)])
+        lines = [Line("a WAL segment was archived to every repository", Style.GOOD)]
+        console.report({"archived": True}, lines)
 
 
 @app.command("expire")
@@ -92,13 +102,9 @@ def expire(
             )
         with open_session_with_spinner(options, console, "backup expire", BACKUP_NEEDS) as session:
             expired = backups.expire(runtime_for_session(session, console), keep_full or 0)
-        if options.json:
-            console.print_json({"expired": expired})
-        else:
-            nothing = "nothing to expire" + ("" if keep_full else "; --keep-full N overrides backup.keep")
-            console.print_result(
-                [Line(f"expired {label}", Style.GOOD) for label in expired] or [Line(nothing)]
-            )
+        nothing = "nothing to expire" + ("" if keep_full else "; --keep-full N overrides backup.keep")
+        lines = [Line(f"expired {label}", Style.GOOD) for label in expired] or [Line(nothing)]
+        console.report({"expired": expired}, lines)
 
 
 @app.command("repair")
@@ -136,14 +142,12 @@ def take_backup(options: Options, *, full: bool) -> int:
             runtime = runtime_for_session(session, console)
             made, corrupt = backups.back_up(runtime, progress_callback(console, runtime, "backup"), full=full)
         seconds = time.monotonic() - began
-        if options.json:
-            console.print_json({**backup_to_json(made), "seconds": round(seconds, 1), "corrupt": corrupt})
-        else:
-            sizes = f"{format_bytes(made.size)} of data, {format_bytes(made.stored)} stored"
-            text = f"{made.label}: {sizes}, {seconds:.0f} s"
-            if made.replica:
-                text += f", read from {made.replica}"
-            console.print_result([Line(text, Style.WARNING if corrupt else Style.GOOD)])
+        sizes = f"{format_bytes(made.size)} of data, {format_bytes(made.stored)} stored"
+        text = f"{made.label}: {sizes}, {seconds:.0f} s"
+        if made.replica:
+            text += f", read from {made.replica}"
+        document = {**backup_to_json(made), "seconds": round(seconds, 1), "corrupt": corrupt}
+        console.report(document, [Line(text, Style.WARNING if corrupt else Style.GOOD)])
         if corrupt:
             lines = [Line(f"invalid page checksums in {name}", Style.BAD) for name in corrupt]
             source = made.replica or "the primary"
@@ -155,22 +159,6 @@ def take_backup(options: Options, *, full: bool) -> int:
 def progress_callback(console: Console, runtime: Runtime, doing: str) -> OnProgress:
     """Return a callback that shows a job's progress and remaining time."""
     return JobProgress(runtime.say, lambda text: console.show_spinner(f"{doing}: {text}")).update
-
-
-def show_backup_list(options: Options, as_of: str | None) -> int:
-    """List the backups and return the exit code."""
-    with Console.from_options(options) as console:
-        with open_session_with_spinner(options, console, "backup list", READ_REACHABLE_HOSTS) as session:
-            found = backups.read_repository_contents(runtime_for_session(session, console), as_of)
-        if options.json:
-            console.print_json(_backup_list_to_json(found))
-        elif as_of and not found.own.backups:
-            console.print_result(
-                [Line(f"the bucket has no backup of this cluster as of {as_of}", Style.WARNING)]
-            )
-        else:
-            console.print_result(_format_backup_list(found))
-    return int(Exit.OK)
 
 
 def backup_to_json(each: SeenBackup) -> dict[str, Any]:
@@ -210,12 +198,11 @@ def _format_backup_list(found: RepositoryContents) -> list[Line]:
         return [*lines, Line("no backup is available: kbpg diagnose explains the repair", Style.WARNING)]
     if not found.own.backups:
         return [*lines, Line("no backups yet: take one with kbpg backup", Style.WARNING)]
-    several = len(found.repositories) > 1
     rows = [
         ("backup", "type", "ended", "data", "stored", "restore test"),
         *map(_backup_table_row, found.own.backups),
     ]
-    if several:
+    if len(found.repositories) > 1:
         rows = [
             (*row, where)
             for row, where in zip(

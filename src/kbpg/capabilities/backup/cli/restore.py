@@ -195,7 +195,7 @@ def undo_restore(ctx: typer.Context) -> None:
     ):
         require_confirmation(options, console, "return to the data that the last restore replaced?")
         done = restore.cut_over(runtime, restore_undo.prepare_undo(runtime))
-        _report_cutover(options, console, done, "the last restore is undone", {})
+        _report_cutover(console, done, "the last restore is undone", {})
 
 
 @app.command("discard")
@@ -347,9 +347,7 @@ def _restore_to_target(
             options, console, "cut over to this copy? later writes are kept for an undo, but not served"
         )
     done = restore.cut_over(runtime, copy.change)
-    _report_cutover(
-        options, console, done, f"the cluster is restored to {copy.target}", _restored_copy_to_json(copy)
-    )
+    _report_cutover(console, done, f"the cluster is restored to {copy.target}", _restored_copy_to_json(copy))
 
 
 def _restored_copy_to_json(copy: RestoredCopy) -> dict[str, Any]:
@@ -421,27 +419,15 @@ def _discard_pre_restore_data(options: Options, console: Console, runtime: Runti
             options, console, f"remove the data that restores replaced ({what})? an undo needs it"
         )
     removed = restore_undo.discard_pre_restore_data(runtime)
-    if options.json:
-        console.print_json({"removed": removed})
-    else:
-        lines = [Line(f"{name}: removed {', '.join(each)}", Style.GOOD) for name, each in removed.items()]
-        console.print_result(lines or [Line("no data is kept from a restore")])
+    lines = [Line(f"{name}: removed {', '.join(each)}", Style.GOOD) for name, each in removed.items()]
+    console.report({"removed": removed}, lines or [Line("no data is kept from a restore")])
 
 
-def _report_cutover(
-    options: Options, console: Console, done: CutoverResult, what: str, more: dict[str, Any]
-) -> None:
-    console.stop_spinner()
-    if options.json:
-        console.print_json({"leader": done.leader, "waited": done.waited, "problems": done.problems, **more})
-        return
+def _report_cutover(console: Console, done: CutoverResult, what: str, more: dict[str, Any]) -> None:
     waited = f", clients waited up to {max(done.waited.values()):.1f} s" if done.waited else ""
-    console.print_result(
-        [
-            Line(f"{what}; {done.leader} is the primary{waited}", Style.GOOD),
-            *(Line(f"{name}: {text}", Style.WARNING) for name, text in done.problems.items()),
-            Line(
-                "kbpg restore undo returns to the replaced data, kbpg restore discard removes it", Style.HINT
-            ),
-        ]
-    )
+    lines = [
+        Line(f"{what}; {done.leader} is the primary{waited}", Style.GOOD),
+        *(Line(f"{name}: {text}", Style.WARNING) for name, text in done.problems.items()),
+        Line("kbpg restore undo returns to the replaced data, kbpg restore discard removes it", Style.HINT),
+    ]
+    console.report({"leader": done.leader, "waited": done.waited, "problems": done.problems, **more}, lines)

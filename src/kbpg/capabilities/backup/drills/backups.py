@@ -33,7 +33,6 @@ from kbpg.services.layout import PGBACKREST
 
 
 DEFAULT_REPOSITORY_PORTS = {"sftp": 22, "s3": 443, "azure": 443, "gcs": 443}
-"""Default ports by repository type."""
 DIAGNOSE_INTERVAL = 5.0
 DETECTION_TIMEOUT = 90.0
 """Seconds for `kbpg diagnose` to detect the outage: the primary's host polls once a minute, with a 30 s timeout."""

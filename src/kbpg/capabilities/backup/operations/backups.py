@@ -16,6 +16,7 @@ from kbpg.capabilities.backup.services.pgbackrest import (
     backup_container_name,
     parse_stanzas,
 )
+from kbpg.capabilities.backup.services.restore_state import connected_db_hosts
 from kbpg.capabilities.backup.services.wal_stream import SafeFact
 from kbpg.cluster.replicas import find_primary
 from kbpg.common.errors import HostError, Refused
@@ -71,7 +72,7 @@ def _primary_host(runtime: Runtime) -> Writer:
 def read_repository_contents(runtime: Runtime, as_of: str | None = None) -> RepositoryContents:
     """Query the repositories from the primary or, without one, from any db host. Raises `Refused`, `HostError`."""
     require_backups(runtime)
-    names = [name for name in runtime.context.db_names if name in runtime.hosts]
+    names = connected_db_hosts(runtime)
     with suppress(Refused):
         names = [find_primary(runtime)]
     if not names:

@@ -54,7 +54,6 @@ from kbpg.cluster.switchover import (
     wake_patroni_while_paused,
 )
 from kbpg.common.errors import HostError, KbpgError, NotConverged, Refused
-from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime, Status, Step
 from kbpg.engine.run import Run
 from kbpg.on_host.backup.messages import PrepareCutover, SwapInCopy
@@ -105,7 +104,7 @@ def cut_over(runtime: Runtime, change: Cutover) -> CutoverResult:
         finally:
             guard.send(b"d")
     progress.begin(RestorePhase.UPDATE_LOGINS)
-    done.problems |= _apply_step_collecting_failures(runtime, runtime.context, LOGINS_STEP)
+    done.problems |= _apply_step_collecting_failures(runtime, LOGINS_STEP)
     finish_cutover(runtime, change, set_aside=True)
     return done
 
@@ -124,9 +123,9 @@ def _prepare_copy_for_cutover(runtime: Runtime, change: Cutover) -> Cutover:
     return replace(change, stage=CUTTING_OVER, new_timeline=timeline)
 
 
-def _apply_step_collecting_failures(runtime: Runtime, context: Context, step: Step) -> dict[str, str]:
+def _apply_step_collecting_failures(runtime: Runtime, step: Step) -> dict[str, str]:
     """Apply a step and return what failed. A grant that does not fit the restored data must not stop a restore."""
-    report = Run(context, runtime.hosts, runtime.controller, watched=False).apply([step])
+    report = Run(runtime.context, runtime.hosts, runtime.controller, watched=False).apply([step])
     return {
         each.resource: f"{each.error.message if each.error else 'not applied'}; run kbpg apply-all"
         for each in report.outcomes_with_status(Status.FAILED)
@@ -177,7 +176,7 @@ def _require_same_primary(runtime: Runtime, change: Cutover) -> None:
 
 def _start_copy_with_roles(runtime: Runtime, change: Cutover, done: CutoverResult) -> None:
     _start_copy(runtime, change)
-    done.problems |= _apply_step_collecting_failures(runtime, runtime.context, roles_step(change.to))
+    done.problems |= _apply_step_collecting_failures(runtime, roles_step(change.to))
 
 
 def _start_copy(runtime: Runtime, change: Cutover) -> None:

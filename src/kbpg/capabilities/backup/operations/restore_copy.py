@@ -140,7 +140,6 @@ def restore_or_reuse_copy(
 
 
 def is_reusable(copy: ExistingCopy, request: CopyRequest) -> bool:
-    """Return whether the copy of an earlier restore answers this request."""
     if (copy.request.replica or "") != request.replica:
         return False
     renamed = copy.selection

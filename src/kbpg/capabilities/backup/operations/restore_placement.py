@@ -51,7 +51,6 @@ class CopyPlacement:
 
     @property
     def costs_a_replica(self) -> bool:
-        """Return whether the restore leaves the cluster with fewer replicas."""
         return self.vacated or bool(self.full)
 
 
@@ -89,7 +88,7 @@ def read_primary_and_replica_disk_space(runtime: Runtime, leading: str) -> dict[
 
 
 def require_copy_placement(
-    rooms: Mapping[str, DiskSpace], leading: str, size: int, *, clients: bool = True
+    rooms: Mapping[str, DiskSpace], leading: str, size: int, *, clients: bool
 ) -> CopyPlacement:
     """Return where a copy of `size` bytes is made. Raises `Refused` if no disk has the space."""
     found = find_copy_placement(rooms, leading, disk_space_for_clone(size), clients=clients)

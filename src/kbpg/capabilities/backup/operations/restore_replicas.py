@@ -26,10 +26,8 @@ def await_replicas(runtime: Runtime) -> None:
     leading = find_primary(runtime)
     idle = hosts_with_placeholder(runtime)
     since = time.monotonic()
-    for name in (
-        name for name in runtime.context.topology.current if name != leading and name in runtime.hosts
-    ):
-        if name in idle:
+    for name in runtime.context.topology.current:
+        if name == leading or name not in runtime.hosts or name in idle:
             continue
         if _replica_needs_new_clone(runtime, name, since) or not _await_long_rewind(runtime, name):
             runtime.say(f"{name}: could not be rewound, and needs a new clone")

@@ -64,6 +64,7 @@ class RestoredData(ClusterRecord):
     ) -> None:
         super().__init__(context)
         self._initial = initial
+        self._is_clone = initial.source is not None
         self._container = container
         self._files = files
         self._source = (initial.source or context).inventory.cluster.name
@@ -91,8 +92,7 @@ class RestoredData(ClusterRecord):
             self._remove_container(runtime)
             raise
         self._remove_container(runtime)
-        clone = self._initial.source is not None
-        self._write_record(runtime, "", restores=identifier, restored=self._description, clone=clone)
+        self._write_record(runtime, "", restores=identifier, restored=self._description, clone=self._is_clone)
 
     def _start_container(self, runtime: Runtime) -> None:
         directory = source_config_directory(runtime.context)
@@ -118,10 +118,9 @@ class RestoredData(ClusterRecord):
 
     def _restore(self, runtime: Runtime) -> str:
         identifier = self._choose_cluster(runtime)
-        clone = self._initial.source is not None
         stanza = f"{self._source}-{identifier}"
         target = self._initial.target
-        if not clone:
+        if not self._is_clone:
             _require_source_not_archiving(runtime, stanza)
         goal = RestoreGoal(text=self._description, target=target, stanza=stanza)
         request = RestoreCopy.as_planned(goal, agent.call_agent(runtime.host, PlanRestore(goal)))
@@ -133,23 +132,22 @@ class RestoredData(ClusterRecord):
         recovered = agent.run_job(runtime.host, request, JobProgress(runtime.say).update, attach=reuse)
         for line in agent.describe_recovery(recovered):
             runtime.say(line)
-        if not clone:
+        if not self._is_clone:
             _require_source_not_archiving(runtime, stanza)
         roles = agent.login_roles(runtime.context.credentials, {})
-        agent.call_agent(runtime.host, PrepareBootstrap(roles, clone))
+        agent.call_agent(runtime.host, PrepareBootstrap(roles, self._is_clone))
         return identifier
 
     def _can_resume_job(self, copy: ExistingCopy | None, request: RestoreCopy) -> bool:
         if copy is None or copy.request.stanza != request.stanza:
             return False
-        clone = self._initial.source is not None
         target = self._initial.target
         # If the lost cluster has archived more since, the copy may lack commits, or reuse its timeline ID
-        if not clone and copy.request.timeline != request.timeline:
+        if not self._is_clone and copy.request.timeline != request.timeline:
             return False
         if copy.request.plan == request.plan:
             return True
-        return (clone or target.kind == "time") and agent.is_copy_reusable_for_target(
+        return (self._is_clone or target.kind == "time") and agent.is_copy_reusable_for_target(
             copy, self._description, target
         )
 

@@ -33,10 +33,7 @@ class BackupServiceVersionFact(ContainerProbe[str | None]):
     """pgBackRest's version in the backup agent or repository server, even a stopped one. None if there is none."""
 
     container = PGBACKREST
-
-    @property
-    def shortcut(self) -> str:
-        return f'{_PRINT_VERSION} "$root{_PACKAGES}"'
+    shortcut = f'{_PRINT_VERSION} "$root{_PACKAGES}"'
 
     @property
     def script(self) -> str:

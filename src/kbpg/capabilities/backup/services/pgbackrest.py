@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from kbpg.common.errors import CredentialsError
+from kbpg.common.errors import CredentialsError, describe_os_error
 from kbpg.common.secret import Secret
 from kbpg.compat.backup_agent import LAUNCHER_ENTRY_POINT
 from kbpg.credentials import storage
@@ -210,7 +210,7 @@ def _read_key_file(context: Context, path: str) -> bytes:
         return storage.read(file)
     except OSError as error:
         raise CredentialsError(
-            f"{file}: {(error.strerror or str(error)).lower()}",
+            f"{file}: {describe_os_error(error)}",
             hint="correct backup.repositories in the inventory",
         ) from error
 

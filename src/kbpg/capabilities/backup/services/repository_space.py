@@ -17,7 +17,7 @@ class RepositorySpaceFact(ShellFact[int]):
 
     @property
     def script(self) -> str:
-        """Return the script. The timeout keeps an unresponsive NFS server from blocking the other queries."""
+        """The timeout keeps an unresponsive NFS server from blocking the other queries."""
         return f"timeout -s KILL 2 stat -f -c '%a %S' -- {shlex.quote(self.path)}"
 
     def parse(self, output: Output) -> int:

@@ -87,7 +87,6 @@ def source_client_tls_files(source: Context) -> Mapping[str, bytes]:
 
 
 def repository_server_resources(context: Context, host: Host) -> list[Resource]:
-    """Return the resources of the pgBackRest server for a repository on this proxy's disk."""
     paths = host_paths(context)
     image = patroni_image(context)
     server = repository_server_name(context)

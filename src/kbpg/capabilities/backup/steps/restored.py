@@ -29,7 +29,6 @@ def _sql_stages(context: Context, copy_host: str) -> Iterator[Stage]:
 
 
 def roles_step(copy_host: str) -> Step:
-    """Return the step for the restored copy on `copy_host`."""
     return Step(
         5, "pgvector", "roles, databases and privileges", lambda context: [*_sql_stages(context, copy_host)]
     )

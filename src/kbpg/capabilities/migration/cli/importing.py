@@ -87,7 +87,7 @@ def check_source(
             if state := _read_import(runtime):
                 raise _in_progress_error(state)
             _, obstacles = check_import(runtime, source, name, offline=offline, keep_roles=keep_roles)
-            raise typer.Exit(report_check(options, console, obstacles, "the import"))
+            raise typer.Exit(report_check(console, obstacles, "the import"))
 
 
 @app.command("start")
@@ -124,7 +124,7 @@ def start_import(
                     require_confirmation(options, console, question)
             elif not _can_resume(state, source, name, offline=offline, keep_roles=keep_roles):
                 raise _in_progress_error(state)
-            _copy(options, console, Importer(runtime, state, skip_checksums=skip_checksums), source, jobs)
+            _copy(console, Importer(runtime, state, skip_checksums=skip_checksums), source, jobs)
 
 
 @app.command("cutover")
@@ -265,7 +265,7 @@ def _in_progress_error(state: Import) -> Refused:
     )
 
 
-def _copy(options: Options, console: Console, importer: Importer, source: Source, jobs: int) -> None:
+def _copy(console: Console, importer: Importer, source: Source, jobs: int) -> None:
     importer.store_credentials(source)
     seconds = importer.copy(jobs, console.show_spinner)
     state = importer.state
@@ -282,19 +282,14 @@ def _copy(options: Options, console: Console, importer: Importer, source: Source
                 Style.HINT,
             ),
         ]
-    console.stop_spinner()
-    if options.json:
-        console.print_json(
-            {
-                "database": state.database,
-                "following": not state.offline,
-                "copy_seconds": round(seconds, 3),
-                "tables": importer.tables,
-                "rows_compared": importer.state.rows_compared,
-            }
-        )
-    else:
-        console.print_result(lines + skipped_checksums_warning(importer.state.rows_compared))
+    document = {
+        "database": state.database,
+        "following": not state.offline,
+        "copy_seconds": round(seconds, 3),
+        "tables": importer.tables,
+        "rows_compared": importer.state.rows_compared,
+    }
+    console.report(document, lines + skipped_checksums_warning(importer.state.rows_compared))
 
 
 def _report_cutover(console: Console, state: Import, seconds: float) -> None:

@@ -8,7 +8,6 @@ from dataclasses import asdict
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.output import format_count
 from kbpg.common.errors import Exit, Refused
-from kbpg.engine.options import Options
 from kbpg.on_host.migration.messages import Obstacle
 
 MAX_LISTED = 12
@@ -35,21 +34,17 @@ def _count_blocking(obstacles: Sequence[Obstacle]) -> int:
     return sum(each.blocking for each in obstacles)
 
 
-def report_check(options: Options, console: Console, obstacles: Sequence[Obstacle], what: str) -> int:
+def report_check(console: Console, obstacles: Sequence[Obstacle], what: str) -> int:
     """Print the result of `upgrade check` or `import check`, and return its exit code."""
-    console.stop_spinner()
     blocking = _count_blocking(obstacles)
-    if options.json:
-        console.print_json({"possible": not blocking, "obstacles": [asdict(each) for each in obstacles]})
-    else:
-        summary = (
-            f"{what} is not possible yet: {format_count(blocking, 'obstacle')}"
-            if blocking
-            else f"{what} is possible"
-        )
-        console.print_result(
-            [*format_obstacles(obstacles), Line(summary, Style.BAD if blocking else Style.GOOD)]
-        )
+    summary = (
+        f"{what} is not possible yet: {format_count(blocking, 'obstacle')}"
+        if blocking
+        else f"{what} is possible"
+    )
+    document = {"possible": not blocking, "obstacles": [asdict(each) for each in obstacles]}
+    lines = [*format_obstacles(obstacles), Line(summary, Style.BAD if blocking else Style.GOOD)]
+    console.report(document, lines)
     return int(Exit.FAILED if blocking else Exit.OK)
 
 

@@ -99,7 +99,7 @@ def check_upgrade(
                 f"an upgrade to PostgreSQL {sites.state.new.major} is in progress", hint="kbpg status"
             )
         _, obstacles = _find_obstacles(sites, _plan(sites, to, in_place=in_place))
-        raise typer.Exit(report_check(options, console, obstacles, f"the upgrade to PostgreSQL {to}"))
+        raise typer.Exit(report_check(console, obstacles, f"the upgrade to PostgreSQL {to}"))
 
 
 @app.command("prepare")
@@ -302,7 +302,6 @@ def _run_upgrade(
         cutover.verify(sides)
         if prepare:
             _report(
-                options,
                 console,
                 sides.state,
                 waits,
@@ -316,7 +315,7 @@ def _run_upgrade(
     console.log([Line(f"warning: {gap}", Style.WARNING) for gap in current_gaps(inventory, sides.state)])
     rest = f"converts {', '.join(sides.state.old.hosts)}" if sides.state.old.hosts else "removes the old data"
     hint = f"kbpg upgrade finish {rest}; kbpg upgrade undo returns to PostgreSQL {state.old.major}"
-    _report(options, console, sides.state, waits, f"PostgreSQL {to} serves clients", hint)
+    _report(console, sides.state, waits, f"PostgreSQL {to} serves clients", hint)
 
 
 def _resync(options: Options, console: Console, sides: Sides) -> None:
@@ -333,7 +332,7 @@ def _resync(options: Options, console: Console, sides: Sides) -> None:
     require_confirmation(options, console, question)
     console.show_spinner("upgrade resync")
     upgrade.resync(sides)
-    _report(options, console, sides.state, {}, f"PostgreSQL {other} is following", None)
+    _report(console, sides.state, {}, f"PostgreSQL {other} is following", None)
 
 
 def _finish(options: Options, console: Console, sides: Sides) -> None:
@@ -348,7 +347,7 @@ def _finish(options: Options, console: Console, sides: Sides) -> None:
     hint = f"versions.postgresql and cluster.namespace in {files} were updated: keep these changes"
     if state.old.major < SEARCH_PATH_TRACKED_SINCE <= state.new.major:
         hint += "; the next kbpg apply-all restarts PgBouncer, so that it tracks search_path"
-    _report(options, console, sides.state, {}, f"all db hosts run PostgreSQL {sides.state.serving}", hint)
+    _report(console, sides.state, {}, f"all db hosts run PostgreSQL {sides.state.serving}", hint)
 
 
 def _undo(options: Options, console: Console, sides: Sides, *, force: bool) -> None:
@@ -363,24 +362,21 @@ def _undo(options: Options, console: Console, sides: Sides, *, force: bool) -> N
     require_confirmation(options, console, f"return to PostgreSQL {state.old.major}?{loss}")
     console.show_spinner("upgrade undo")
     _, waits = upgrade.undo(sides, force=force)
-    _report(options, console, sides.state, waits, f"all db hosts run PostgreSQL {sides.state.serving}", None)
+    _report(console, sides.state, waits, f"all db hosts run PostgreSQL {sides.state.serving}", None)
 
 
-def _report(
-    options: Options, console: Console, state: Upgrade, waits: Waits, done: str, hint: str | None
-) -> None:
-    console.stop_spinner()
-    if options.json:
-        hosts = {str(side.major): list(side.hosts) for side in (state.old, state.new) if side.hosts}
-        console.print_json(
-            {"serving": state.serving, "hosts": hosts, "waited": waits, "rows_compared": state.rows_compared}
-        )
-        return
+def _report(console: Console, state: Upgrade, waits: Waits, done: str, hint: str | None) -> None:
+    hosts = {str(side.major): list(side.hosts) for side in (state.old, state.new) if side.hosts}
+    document = {
+        "serving": state.serving,
+        "hosts": hosts,
+        "waited": waits,
+        "rows_compared": state.rows_compared,
+    }
     waited = f"; clients waited {max(waits.values()):.1f} s" if waits else ""
-    console.print_result(
-        [
-            Line(done + waited, Style.GOOD),
-            *skipped_checksums_warning(state.rows_compared),
-            *([Line(hint, Style.HINT)] if hint else []),
-        ]
-    )
+    lines = [
+        Line(done + waited, Style.GOOD),
+        *skipped_checksums_warning(state.rows_compared),
+        *([Line(hint, Style.HINT)] if hint else []),
+    ]
+    console.report(document, lines)

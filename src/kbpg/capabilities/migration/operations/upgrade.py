@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 
 from kbpg.capabilities.backup.operations import backups
 from kbpg.capabilities.cdc.slot_operations import create_slot, drop_slot, read_slots, register_slot
-from kbpg.capabilities.cdc.slots import NOT_CREATED_YET, PermanentSlot
+from kbpg.capabilities.cdc.slots import NOT_CREATED_YET, PermanentSlot, is_upgrade_slot
 from kbpg.capabilities.migration.operations import cutover, nodes, recovery, routes, settings
 from kbpg.capabilities.migration.operations import standby as standby_site
 from kbpg.capabilities.migration.operations.cutover import Waits
@@ -38,7 +38,6 @@ from kbpg.cluster.switchover import is_standby_leader
 from kbpg.common.errors import HostError, KbpgError, NotConverged, Refused, UsageError
 from kbpg.common.meter import Meter, StallTimer
 from kbpg.engine.model import Runtime
-from kbpg.on_host.migration import UPGRADE
 from kbpg.on_host.migration.messages import (
     Analyze,
     CleanUp,
@@ -365,7 +364,7 @@ def _open_old_cluster(sides: Sides) -> None:
 def _drop_slots(runtime: Runtime) -> None:
     found = read_slots(runtime)
     for name in {*found.permanent, *found.on_primary.slots}:
-        if name.startswith(UPGRADE):
+        if is_upgrade_slot(name):
             drop_slot(runtime, name, disconnect=True)
 
 

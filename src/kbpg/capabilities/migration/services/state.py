@@ -136,7 +136,7 @@ class Upgrade:
 
     @property
     def serving_side(self) -> Side:
-        return self.old if self.serving == self.old.major else self.new
+        return self.side(self.serving)
 
     @property
     def other_side(self) -> Side:
