@@ -93,7 +93,6 @@ class SudoPasswords:
         self._learn([password])
 
     def remember_accepted(self, user: str, password: Secret) -> None:
-        """Remember that a host accepted this password for `user`."""
         self._taken[user] = password
 
     def accepted_password(self, user: str) -> Secret | None:

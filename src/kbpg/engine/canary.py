@@ -74,7 +74,6 @@ class Route:
 
     @property
     def name(self) -> str:
-        """Return `proxy:port`."""
         return f"{self.proxy.name}:{self.login.port}"
 
     def try_test_write(self) -> bool:
@@ -288,7 +287,6 @@ class RecordedChange:
 
     @property
     def name(self) -> str:
-        """Return the place and the resource id."""
         return f"{self.placed.place} · {self.placed.resource.id}"
 
     @property
@@ -348,7 +346,6 @@ class RollbackLog:
         return self._roll_back([each for each in self._made if not self._is_verified_safe(each, harmless)])
 
     def roll_back_items(self, items: Sequence[Placed]) -> RollbackResult:
-        """Roll back the changes of these resources."""
         return self._roll_back([each for each in self._made if each.placed in items])
 
     def _roll_back(self, last: Sequence[RecordedChange]) -> RollbackResult:

@@ -137,7 +137,6 @@ class Context:
 
     @property
     def topology(self) -> Topology:
-        """Return the roles of this cluster's nodes."""
         return Topology(tuple(self.db_hosts))
 
     @property

@@ -218,7 +218,6 @@ class Facts:
         self.here = here
 
     def for_place(self, place: str) -> Facts:
-        """Return a view of the same store for another place."""
         return Facts(self._knowledge, place)
 
     def get(self, fact: Fact[T_co], host: str | None = None) -> T_co:

@@ -333,7 +333,6 @@ class FactGatherer:
 
         For `heed`, see `Runtime`.
         """
-        note = self._note
         return Runtime(
             place,
             self.hosts if hosts is None else hosts,
@@ -341,7 +340,7 @@ class FactGatherer:
             self.context,
             self.facts_for_place(place),
             self.refresh,
-            lambda text: note(place, text),
+            lambda text: self._note(place, text),
             heed,
         )
 

@@ -28,7 +28,7 @@ from urllib.parse import quote, quote_plus
 
 import yaml
 
-from kbpg.common.errors import KbpgError
+from kbpg.common.errors import KbpgError, describe_os_error
 from kbpg.common.local import current_username, is_locked
 from kbpg.common.parallel import awaited_pool
 from kbpg.common.secret import MASK, Secret, mask_sql_passwords
@@ -394,7 +394,7 @@ def run_metadata(arguments: Sequence[str], inventory: Path) -> dict[str, object]
     }
 
 
-class Journal:
+class Journal(contextlib.AbstractContextManager["Journal"]):
     """Records commands. It is thread-safe, and a context manager that closes the file.
 
     The file is `<UTC time>-<command>-<pid>.jsonl` in `directory`. It is created with the first command, so a run that
@@ -418,9 +418,6 @@ class Journal:
         self._redactor = redactor
         self._lock = threading.Lock()
         self._descriptor: int | None = None
-
-    def __enter__(self) -> Journal:
-        return self
 
     def __exit__(self, *exc: object) -> None:
         self.close()
@@ -560,7 +557,7 @@ def list_journal_files(directory: Path) -> list[str]:
     except FileNotFoundError:
         return []
     except OSError as problem:
-        raise UnreadableJournal(f"{directory}: {(problem.strerror or str(problem)).lower()}") from problem
+        raise UnreadableJournal(f"{directory}: {describe_os_error(problem)}") from problem
     return sorted(found, reverse=True)
 
 
@@ -576,7 +573,7 @@ def read_journal(directory: Path, name: str) -> RunRecord:
             running = is_locked(descriptor)  # by the kbpg that writes it
             data = file.read(MAX_READ_BYTES)
     except OSError as problem:
-        raise UnreadableJournal(f"{path}: {(problem.strerror or str(problem)).lower()}") from problem
+        raise UnreadableJournal(f"{path}: {describe_os_error(problem)}") from problem
     try:
         return parse_journal(name, data.decode("utf-8", "replace"), running=running)
     except ValueError as problem:

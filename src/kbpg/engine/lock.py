@@ -53,7 +53,6 @@ class Lockable(Protocol):
         self, argv: Sequence[str], *, shown: str, marker: str, timeout: float
     ) -> BackgroundProcess:
         """Start a process that runs until it is released, and wait for the line that begins with `marker`."""
-        ...
 
     def has_lost_lock(self) -> bool: ...
 

@@ -115,7 +115,6 @@ class Runtime:
 
     @property
     def host(self) -> Writer:
-        """Return the host named by `place`."""
         return self.hosts[self.place]
 
     def refresh_facts(self, wanted: FactsByHost) -> Facts:
@@ -410,15 +409,12 @@ class Rollout(Protocol):
 
     def plan_batches(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
         """Return the places in batches. Batches run in sequence, and the places in a batch in parallel."""
-        ...
 
     def before_change(self, runtime: Runtime, impact: Impact) -> None:
         """Ensure that a change with this impact is safe on the host now, or raise `KbpgError`."""
-        ...
 
     def after_change(self, runtime: Runtime, impact: Impact) -> None:
         """Wait until the host is healthy again and the next one can be changed, or raise `KbpgError`."""
-        ...
 
 
 class StartFailed(NotConverged):
@@ -431,7 +427,6 @@ class RecoveringRollout(Rollout, Protocol):
 
     def recover(self, runtime: Runtime, error: StartFailed) -> None:
         """Bring the service at this place back, and add the result to `error`. Never raises `KbpgError`."""
-        ...
 
 
 class ParallelRollout:

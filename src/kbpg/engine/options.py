@@ -17,10 +17,6 @@ if TYPE_CHECKING:
     from kbpg.engine.needs import Needs
 
 
-def _mask_nothing(text: str) -> str:
-    return text
-
-
 @dataclass
 class Options(ConnectOptions):
     """The global options and per-run state; `ctx.obj` of every command.
@@ -45,7 +41,7 @@ class Options(ConnectOptions):
     without: tuple[str, ...] = ()
     allow_revert: bool = False
     allow_superseded: bool = False
-    mask: Callable[[str], str] = field(default=_mask_nothing, repr=False)
+    mask: Callable[[str], str] = field(default=lambda text: text, repr=False)
     words: tuple[str, ...] = ()
     journals: list[Journal] = field(default_factory=list, repr=False)
     ending: str = ""
@@ -58,15 +54,12 @@ class Options(ConnectOptions):
 
     @property
     def inventory_path(self) -> Path:
-        """Return the inventory path: from the option, else $KBPG_INVENTORY, else inventory.yaml."""
         return self.chosen or Path(os.environ.get(INVENTORY_VARIABLE) or DEFAULT_INVENTORY)
 
     @property
     def state_directory(self) -> Path:
-        """Return the absolute path of the state directory."""
         return self.inventory_path.absolute().parent / STATE_DIRECTORY
 
     @property
     def journal_directory(self) -> Path:
-        """Return the absolute path of the journal directory."""
         return self.state_directory / "journal"

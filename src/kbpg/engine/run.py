@@ -165,7 +165,6 @@ def _fix_resources_at_place(
         for current in mine:
             with watch.changes.record_change(made.get(current.placed)):
                 outcomes[current.placed] = _fix_resource(step, current, runtime, recorded)
-        current = mine[-1]
         rollout.after_change(runtime, impact)
     except WriteOutage:
         for rest in mine:
@@ -381,7 +380,7 @@ class Run:
 
     def _converge_stage(self, step: Step, stage: Stage) -> None:
         mended: Outcomes = {}
-        items = list(self._items_within_limit(stage))
+        items = self._items_within_limit(stage)
         while True:
             self.reading.gather(items)
             found = self._compare_stage(stage)

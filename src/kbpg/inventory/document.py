@@ -8,7 +8,6 @@ YAML 1.2 (only `true` and `false` are booleans); words that YAML 1.1 reads as bo
 from __future__ import annotations
 
 import base64
-import binascii
 import ipaddress
 import re
 from collections.abc import Iterator
@@ -520,7 +519,7 @@ def _validate_fingerprint(value: Any) -> str:
         # The last character has two spare bits; a non-canonical encoding would never match a real fingerprint
         if len(digest) == 43 and base64.b64encode(whole).decode() == f"{digest}=" and digest != value:
             return f"SHA256:{digest}"
-    except (binascii.Error, ValueError):
+    except ValueError:
         pass
     raise ValueError(
         "expected a host key fingerprint, SHA256: followed by 43 characters of base64 (the second field of "

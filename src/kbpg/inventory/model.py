@@ -590,7 +590,6 @@ class Inventory(Section):
 
     @property
     def images(self) -> BaseImages:
-        """The base images: from `build.images`, or derived from `versions`."""
         chosen = self.build.images
         versions = self.versions
         return BaseImages(

@@ -36,7 +36,7 @@ class Effect:
 # --- Values ---
 
 
-_SECONDS = {"us": 1e-6, "d": 86400.0, **{unit: float(each) for unit, each in DURATION_UNITS.items()}}
+_SECONDS = {"us": 1e-6, **{unit: float(each) for unit, each in DURATION_UNITS.items()}}
 
 
 def _is_off(value: str) -> bool:

@@ -34,6 +34,7 @@ tests/unit/inventory/test_prediction.py checks that measured gaps lie within the
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
@@ -270,7 +271,7 @@ def _routing_delay(inventory: Inventory) -> Range:
 
 def format_prediction(usual: float, low: float, high: float) -> str:
     """Format a prediction as `12.0 s (10–14)`, with the range in whole seconds."""
-    return f"{usual:.1f} s ({int(low)}–{-int(-high // 1)})"
+    return f"{usual:.1f} s ({int(low)}–{math.ceil(high)})"
 
 
 def _format_seconds_range(seconds: Range) -> str:

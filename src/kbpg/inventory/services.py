@@ -464,8 +464,6 @@ def validate_parameter_value(value: Any) -> Parameter:
     """Return a setting's value: one line of text, a number or a boolean. Raises ValueError for anything else."""
     if value is None:
         raise ValueError("has no value: remove the key to use the value that kbpg computes")
-    if isinstance(value, (list, dict)):
-        raise ValueError(f"expected text, a number, true or false, got {format_value(value)}")  # noqa: TRY004
     if isinstance(value, float) and not math.isfinite(value):
         raise ValueError("expected a finite number")
     if isinstance(value, Yaml11Boolean):

@@ -13,7 +13,7 @@ from kbpg.common.local import bundled_file_path
 from kbpg.common.text import escape_unprintable
 from kbpg.inventory import document
 from kbpg.inventory.consensus import NewConsensus
-from kbpg.inventory.document import InventoryProblem, Loc
+from kbpg.inventory.document import InventoryProblem
 from kbpg.inventory.edit import remove_key, set_string_value, set_value, to_yaml_string
 from kbpg.inventory.load import parse_and_validate
 
@@ -141,7 +141,7 @@ def _answers_to_yaml(said: dict[str, Any], implied: dict[tuple[str, str], str | 
 def _format_problem(problem: InventoryProblem, name: str, said: dict[str, Any]) -> str:
     """Format a problem, naming hosts as the user entered them instead of by their index in the inventory."""
     text = _HOST_REFERENCE.sub(lambda match: str(said[match[1]][int(match[2])]), problem.text)
-    loc: Loc = problem.loc
+    loc = problem.loc
     subject = str(said[name][loc[1]]) if len(loc) > 1 and isinstance(loc[1], int) else _ANSWER_LABELS[name]
     return escape_unprintable(f"{subject}: {text}")
 

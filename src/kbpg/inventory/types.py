@@ -68,13 +68,11 @@ _BOOLEANS |= {"false": False, "no": False, "off": False, "n": False}
 
 
 def parse_integer(text: str) -> int | None:
-    """Parse an integer; return None if `text` is not one."""
     digits = _strip_digit_underscores(text)
     return int(digits) if _INTEGER.fullmatch(digits) else None
 
 
 def parse_decimal(text: str) -> float | None:
-    """Parse a decimal number; return None if `text` is not one."""
     digits = _strip_digit_underscores(text)
     return float(digits) if re.fullmatch(rf"[-+]?{_DIGITS}", digits) else None
 

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import IO, cast
 
-from kbpg.common.errors import CommandFailed, CommandTimeout, HostError
+from kbpg.common.errors import CommandFailed, CommandTimeout, HostError, describe_os_error
 from kbpg.common.parallel import call_later, run_in_background
 from kbpg.engine.transport import host
 from kbpg.engine.transport.host import DEFAULT_TIMEOUT, BackgroundProcess, Output, ShellQuery, Writer
@@ -149,9 +149,7 @@ class LocalHost(Writer):
                 list(argv), stdin=pipe, stdout=pipe, stderr=pipe, env=environment, start_new_session=True
             )
         except OSError as exc:
-            raise HostError(
-                self.name, f"could not run {argv[0]}: {(exc.strerror or str(exc)).lower()}"
-            ) from exc
+            raise HostError(self.name, f"could not run {argv[0]}: {describe_os_error(exc)}") from exc
 
     def _command_failed_error(
         self, argv: Sequence[str], status: int, output: str, stdout: str = ""

@@ -21,7 +21,7 @@ from pathlib import Path
 import paramiko
 from paramiko.pkey import UnknownKeyType
 
-from kbpg.common.errors import HostKeyError
+from kbpg.common.errors import HostKeyError, describe_os_error
 from kbpg.common.prompts import YesNoPrompt
 from kbpg.engine.transport.settings import Target
 from kbpg.engine.transport.ssh_config import matches_patterns
@@ -167,10 +167,9 @@ def known_keys(
         names = (name, old_name) if old_name else (name,)
         return [entry for path in paths for entry in _read_matching_entries(path, names)]
     except OSError as exc:
-        reason = (exc.strerror or str(exc)).lower()
         raise HostKeyError(
             host or name,
-            f"could not look up the host key in {exc.filename}: {reason}",
+            f"could not look up the host key in {exc.filename}: {describe_os_error(exc)}",
             hint="check `known_hosts` in the inventory and UserKnownHostsFile in ~/.ssh/config",
         ) from exc
 

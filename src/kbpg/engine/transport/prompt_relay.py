@@ -37,10 +37,9 @@ class PromptRelay:
     def wrap_prompt(self, ask: YesNoPrompt) -> YesNoPrompt:
         """Return a version of `ask` that can be called from any thread."""
         if isinstance(ask, Prompter):
-            secret = ask.secret
             return Prompter(
                 lambda question: bool(self._relay_prompt(ask.yes, question)),
-                lambda question: self._relay_prompt(secret, question),
+                lambda question: self._relay_prompt(ask.secret, question),
             )
         return lambda question: bool(self._relay_prompt(ask, question))
 

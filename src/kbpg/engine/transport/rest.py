@@ -137,7 +137,6 @@ def _send_request(
     secure = trust is not None and trust.expects_tls(reader.name, port)
 
     def requires_tls() -> bool:
-        """Return whether this request must not be sent without TLS."""
         return bool(login and trust and trust.mode == "require" and not in_clear())
 
     # An earlier plain-text reply may have come from another process

@@ -275,7 +275,6 @@ def execute(
 
 
 def _redact_statement(statement: SQL | Composed, connection: psycopg.Connection[Any]) -> str:
-    """Return a statement for the journal, without password verifiers."""
     return mask_sql_passwords(statement.as_string(connection))
 
 

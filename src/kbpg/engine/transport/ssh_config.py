@@ -163,9 +163,9 @@ class _ConfigParser:
     """The real host name during that pass."""
 
     def parse_all_files(self, sources: ConfigFiles, defaults: SshOptions) -> None:
-        for path, directory in ((sources.own, None), (sources.system, sources.system.parent)):
+        for path in (sources.own, sources.system):
             if path:
-                self.parse_file(path, directory or path.parent)
+                self.parse_file(path, path.parent)
         for line in format_config_lines(defaults):
             self.parse_line(line)
 
@@ -248,7 +248,7 @@ class _ConfigParser:
         return ()
 
     def _set_option(self, option: str, words: list[str]) -> None:
-        if option not in MULTI_VALUE_OPTIONS and option not in _VERBATIM_OPTIONS and len(words) > 1:
+        if option not in MULTI_VALUE_OPTIONS and len(words) > 1:
             raise ConfigError(f"expected a single value: {' '.join(words)}")
         if option in ("proxyjump", "proxycommand") and {"proxyjump", "proxycommand"} & set(self.said):
             return  # whichever of the two comes first wins
@@ -397,7 +397,6 @@ _cache_lock = threading.Lock()
 
 
 def find_ssh_executable() -> str | None:
-    """Return the path of the ssh client, or None if it is not installed."""
     return shutil.which("ssh")
 
 

@@ -87,7 +87,6 @@ class TlsState:
 
     @property
     def libpq_sslmode(self) -> str:
-        """Return the sslmode for PostgreSQL clients."""
         return "prefer" if self.between else {"off": "disable", "require": "verify-full"}[self.mode]
 
 

@@ -54,7 +54,6 @@ class PortForward:
         self._shut_down_and_wait(self._open, socket.SHUT_RDWR, 5.0)
 
     def _shut_down_and_wait(self, ends: set[socket.socket], how: int, seconds: float) -> None:
-        """Shut down the sockets in `ends`, and wait up to `seconds` for their threads."""
         with self._lock:
             for end in ends:
                 with contextlib.suppress(OSError):

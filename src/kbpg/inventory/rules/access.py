@@ -69,9 +69,8 @@ def _line_problems(inventory: Inventory) -> Iterator[tuple[int, str]]:
             yield index, _NEEDS_DIRECTORY
         if inventory.tls.mode == "require" and record.type != "hostssl" and record.method != REJECT:
             yield index, "would accept connections without TLS, against tls: require; use the type hostssl"
-        for (
-            name
-        ) in access_rules.NODE_ROLES:  # services/membership.py takes their lines for the cluster's hosts
+        # services/membership.py takes their lines for the cluster's hosts
+        for name in access_rules.NODE_ROLES:
             if name in record.roles:
                 yield index, f"{name} is reserved for the nodes: add a role with replication: true"
         for role in access_rules.restricted_roles(inventory):

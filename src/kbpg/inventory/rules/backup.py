@@ -42,9 +42,7 @@ def check_repositories(inventory: Inventory) -> Iterator[Violation]:
             yield (*place, index, key), text
     if inventory.backup.stream_wal and "host" not in seen:
         yield ("backup", "stream_wal"), "requires a repository of type host, whose proxy receives the WAL"
-    if inventory.backup.from_replica and not any(
-        each.allows_replica_backups for each in inventory.backup.repositories
-    ):
+    if inventory.backup.from_replica and not any(each.allows_replica_backups for each in listed):
         yield (
             ("backup", "from_replica"),
             "requires a repository of another type than host, such as s3 or sftp",

@@ -16,8 +16,9 @@ MAX_DATABASE_NAME_LENGTH = 63 - len(READ_SUFFIX)
 """NAMEDATALEN - 1, minus the suffix of PgBouncer's read-only name; names are ASCII."""
 
 
-def database_name_length_error(name: str) -> str | None:
-    """Return an error message if the name is too long for PgBouncer to serve, otherwise None."""
+def _database_name_error(name: str) -> str | None:
+    if name in RESERVED_DATABASES:
+        return f'"{name}" is reserved: {RESERVED_DATABASES[name]}'
     if len(name) <= MAX_DATABASE_NAME_LENGTH:
         return None
     return (
@@ -45,10 +46,8 @@ def check_database_names(inventory: Inventory) -> Iterator[Violation]:
         if name == c.database and taken[name] == "cluster.database":
             taken[name] = f"the name of databases[{index}]"
             continue
-        if name in RESERVED_DATABASES:
-            yield place, f'"{name}" is reserved: {RESERVED_DATABASES[name]}'
-        elif long := database_name_length_error(name):
-            yield place, long
+        if error := _database_name_error(name):
+            yield place, error
         elif name in taken:
             yield place, f'"{name}" is also {taken[name]}'
         elif read_only in taken:
@@ -138,8 +137,5 @@ def check_slots(inventory: Inventory) -> Iterator[Violation]:
 
 @rule()
 def check_application_database_name(inventory: Inventory) -> Iterator[Violation]:
-    name = inventory.cluster.database
-    if name in RESERVED_DATABASES:
-        yield ("cluster", "database"), f'"{name}" is reserved: {RESERVED_DATABASES[name]}'
-    elif long := database_name_length_error(name):
-        yield ("cluster", "database"), long
+    if error := _database_name_error(inventory.cluster.database):
+        yield ("cluster", "database"), error

@@ -24,7 +24,7 @@ def check_direct_from_not_all_addresses(inventory: Inventory) -> Iterator[Violat
     listed: list[str] = []
     for index, role in enumerate(inventory.roles):
         listed += role.direct_from
-        if role.direct_from and any(fully_covered_ip_versions(listed)):
+        if role.direct_from and fully_covered_ip_versions(listed):
             yield (
                 ("roles", index, "direct_from"),
                 "together with those of earlier roles, these networks cover every IPv4 address: list narrower ones",
