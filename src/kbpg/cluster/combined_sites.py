@@ -34,7 +34,7 @@ def combine_sites(first: Runtime, *others: Runtime) -> Runtime:
 
 
 def await_replay(source: Runtime, runtimes: Sequence[Runtime], seconds: float = REPLAY_TIMEOUT) -> None:
-    """Wait until the nodes of `sites` that serve clients have replayed the source's WAL. Raises `NotConverged`."""
+    """Wait until the nodes of `runtimes` that serve clients have replayed the source's WAL. Raises `NotConverged`."""
     if not runtimes:
         return
     primary = find_primary(source)

@@ -38,10 +38,7 @@ class ServersFact(ShellFact[frozenset[str]]):
     """The addresses that the running HAProxy may send writes to (management.txt, "show servers state")."""
 
     key = "haproxy:servers"
-
-    @property
-    def script(self) -> str:
-        return SHOW_SERVERS_STATE
+    script = SHOW_SERVERS_STATE
 
     def parse(self, output: Output) -> frozenset[str]:
         return frozenset(parse_server_state_column(output, "srv_addr"))
@@ -269,7 +266,6 @@ def choose_switchover_candidate(runtime: Runtime, leaving: str, to: str = "") ->
     runtime.context.inventory.topology.require_promotable(to)
     if to == leaving:
         raise UsageError(f"{to} is already the primary")
-    found = list[Candidate]()
     told = False
     for _ in runtime.poll(candidate_timeout(runtime.context), each=[leaving, to]):
         found = [each for each in list_switchover_candidates(runtime, leaving) if to in ("", each.name)]
@@ -353,7 +349,6 @@ class ReplicaState:
 
     @property
     def single_primary(self) -> str:
-        """Return the primary, or "" unless there is exactly one."""
         return self.leaders[0] if len(self.leaders) == 1 else ""
 
 
@@ -517,7 +512,6 @@ class ReplicaInspector:
         return self._add_data_ownership(facts, self._add_primary_state(runtime, seen))
 
     def _add_primary_state(self, runtime: Runtime, seen: ReplicaState) -> ReplicaState:
-        """Add the state of the primary, if there is exactly one."""
         facts = runtime.facts
         leader = seen.single_primary
         if not leader:

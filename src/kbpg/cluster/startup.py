@@ -37,8 +37,7 @@ class FailedStartsFact(ShellFact[Sequence[Sequence[str]]]):
 
 
 def _read_failed_starts(runtime: Runtime, host: str) -> Sequence[Sequence[str]]:
-    fact = FailedStartsFact()
-    return runtime.read(fact, host) or ()
+    return runtime.read(FailedStartsFact(), host) or ()
 
 
 def read_startup_error(runtime: Runtime, host: str) -> Sequence[str]:

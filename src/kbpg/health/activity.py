@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, TypeVar
 
 from kbpg.cluster.replicas import find_primary
 from kbpg.common.errors import HostError
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport import sql
+from kbpg.health.incident_queries import Backend
 from kbpg.services import pgbouncer
 
 _SESSIONS_QUERY = """
@@ -48,6 +49,9 @@ class ActiveSession:
     statement: str
 
 
+Session = TypeVar("Session", ActiveSession, Backend)
+
+
 def list_active_sessions(runtime: Runtime) -> list[ActiveSession]:
     """Return the non-idle sessions on the primary, oldest transaction first. Raises `HostError`."""
     found = [ActiveSession(*row) for row in query_node(runtime, find_primary(runtime), _SESSIONS_QUERY)]
@@ -72,17 +76,20 @@ def find_blocking_sessions(
     found: Sequence[ActiveSession],
 ) -> Iterator[tuple[ActiveSession, list[ActiveSession]]]:
     """Yield each session at the root of a lock wait chain, with all sessions it blocks directly or indirectly."""
-    by_pid: Mapping[int, ActiveSession] = {each.pid: each for each in found}
     for each in found:
-        if each.blocked_by:
-            continue
-        waiting = list[ActiveSession]()
-        reached = {each.pid}
-        while more := [one for one in found if one.pid not in reached and reached & {*one.blocked_by}]:
-            waiting += more
-            reached |= {one.pid for one in more}
-        if waiting:
-            yield by_pid[each.pid], waiting
+        if not each.blocked_by and (waiting := queue_behind(each.pid, found)):
+            yield each, waiting
+
+
+def queue_behind(pid: int, sessions: Sequence[Session]) -> list[Session]:
+    queue: list[Session] = []
+    reached = {pid}
+    while more := [
+        each for each in sessions if each.pid not in reached and not reached.isdisjoint(each.blocked_by)
+    ]:
+        queue += more
+        reached |= {each.pid for each in more}
+    return queue
 
 
 def query_node(runtime: Runtime, node: str, query: str) -> list[tuple[Any, ...]]:
@@ -92,6 +99,6 @@ def query_node(runtime: Runtime, node: str, query: str) -> list[tuple[Any, ...]]
     host = runtime.hosts[node]
     try:
         with sql.connect(host, runtime.context.superuser_login()) as connection:
-            return list(sql.fetch_rows(connection, query))
+            return sql.fetch_rows(connection, query)
     except (OSError, psycopg.Error) as error:
         raise HostError(host.name, sql.short_error_message(error)) from error

@@ -58,8 +58,8 @@ from kbpg.services.layout import PATRONI
 
 
 def _check_from_advice(kind: ProblemKind, advice: Advice) -> Check:
-    severity = Severity.CRITICAL if advice.critical else Severity.WARNING
-    return Check(kind.findings[0], advice.title, severity, advice.why, advice.remedy, observe_problems(kind))
+    examine = observe_problems(kind)
+    return Check(kind.findings[0], advice.title, Severity.WARNING, advice.why, advice.remedy, examine)
 
 
 _CHECKS_BY_STORE = {"raft": raft.CHECKS, "etcd": etcd.CHECKS, EXTERNAL_ETCD: etcd.EXTERNAL_CHECKS}
@@ -147,7 +147,6 @@ class Diagnosis:
 
     @property
     def healthy(self) -> bool:
-        """Return whether no finding is more severe than a notice."""
         return self.worst_severity <= Severity.NOTICE
 
     @property

@@ -152,8 +152,7 @@ def _fix_data_directory_ownership(bench: RepairContext, repair: Repair) -> str:
     runtime = bench.runtime
     host = repair.host
     require_no_unfinished_rebuild(runtime, host)
-    given = step_repair("01", host, repair.will)
-    said = _apply_step(bench, given)
+    said = _apply_step(bench, step_repair("01", host, repair.will))
     found = runtime.refresh_facts({host: (DB_CONTAINERS,)}).get(DB_CONTAINERS, host).get(PATRONI)
     if found is not None and found["State"]["Status"] != "running":
         said += f"; {start_container(runtime, host, PATRONI)}"
@@ -179,8 +178,7 @@ def _restart_patroni(bench: RepairContext, repair: Repair) -> str:
 
 def _restart_postgresql(bench: RepairContext, repair: Repair) -> str:
     """Run step 02, which applies pending restarts one node at a time: the primary last, after a switchover."""
-    given = step_repair("02", repair.host, repair.will)
-    return _apply_step(bench, given)
+    return _apply_step(bench, step_repair("02", repair.host, repair.will))
 
 
 def _reset_parameter(bench: RepairContext, repair: Repair) -> str:
@@ -315,8 +313,6 @@ RepairKey = tuple[str, str, tuple[tuple[str, str], ...]]
 
 
 class RepairVerdict(StrEnum):
-    """The outcome of a repair."""
-
     MENDED = "mended"
     USELESS = "did not help"
     FAILED = "failed"
@@ -335,7 +331,6 @@ class RepairAttempt:
     seconds: float = 0.0
 
     def to_json(self) -> dict[str, Any]:
-        """Return the representation for `--json`."""
         return {
             "finding": self.finding.id,
             "host": self.finding.host,
@@ -348,8 +343,6 @@ class RepairAttempt:
 
 
 class RepairPrompter(Protocol):
-    """Confirms repairs and reports their outcomes."""
-
     def confirm_repair(self, finding: Finding, repair: Repair) -> bool:
         """Show what will be done and its risk; return whether to proceed."""
         ...

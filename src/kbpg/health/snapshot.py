@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import Assessment, assess
 from kbpg.common.errors import HostError
-from kbpg.common.local import DEFAULT_INVENTORY
+from kbpg.common.local import format_kbpg_command
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.context import Context
 from kbpg.engine.facts import CountedFacts, Fact, Facts, NotChecked
@@ -115,8 +115,7 @@ class Snapshot:
 
     @property
     def kbpg_command(self) -> str:
-        path = self.inventory.path
-        return "kbpg" if path == DEFAULT_INVENTORY else shlex.join(("kbpg", "-i", str(path)))
+        return format_kbpg_command(self.inventory.path)
 
     def format_ssh_command(self, name: str, command: str, *words: str) -> str:
         """Return an ssh command line that, run on the controller, executes `command` as root on the host.
@@ -171,6 +170,9 @@ class Snapshot:
             return None
         return str(found[container]["State"]["Status"]) if container in found else "missing"
 
+    def is_running(self, host: str, container: str) -> bool:
+        return self.container_state(host, container) == "running"
+
     def is_recently_started(self, host: str, container: str) -> bool:
         """Return whether the container started less than `STARTUP_GRACE` seconds ago."""
         found = (self.containers(host) or {}).get(container)
@@ -213,7 +215,6 @@ class Snapshot:
 
     @property
     def primary(self) -> str | None:
-        """Return the primary, or None if there is none or more than one."""
         return self.primaries[0] if len(self.primaries) == 1 else None
 
     @property

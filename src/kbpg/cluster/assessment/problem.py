@@ -17,12 +17,11 @@ class Blocks(Enum):
 
 @dataclass(frozen=True)
 class Advice:
-    """The entry in `diagnose` for a kind that has no health check of its own; the fields are those of `Check`."""
+    """The warning in `diagnose` for a kind that has no health check of its own; the fields are those of `Check`."""
 
     title: str
     why: str
     remedy: str
-    critical: bool = False
 
 
 @dataclass(frozen=True, eq=False)

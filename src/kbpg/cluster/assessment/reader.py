@@ -284,7 +284,6 @@ class StateReader:
     # --- Query results ---
 
     def _values(self, fact: Fact[T] | None, hosts: Sequence[str]) -> dict[str, T]:
-        """Return the known values by host."""
         answers = {name: self._facts.get_or_none(fact, name) for name in hosts if fact}
         return {name: answer for name, answer in answers.items() if answer is not None}
 
@@ -293,12 +292,7 @@ class StateReader:
         return error.reason if error else None
 
     def _error(self, fact: Fact[Any] | None, host: str) -> NotKnown | None:
-        try:
-            if fact:
-                self._facts.get(fact, host)
-        except NotKnown as reason:
-            return reason
-        return None
+        return self._facts.get_error(fact, host) if fact else None
 
 
 def _role_of_node(node: NodeStatus) -> str:

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, cast
 
 import psycopg
@@ -172,41 +173,34 @@ WEAK_AUTH_METHODS = frozenset({"trust", "password", "md5", "ident", "pam", "ldap
 """pg_hba.conf methods that need no password, or send one that can be read or replayed."""
 
 
-def make_login_check(kind: UriKind, *, admin: bool) -> Callable[[AcceptanceSubject], CheckVerdict]:
-    """Return a check that the user can log in through every proxy with this kind of connection string."""
-
-    def check_login(subject: AcceptanceSubject) -> CheckVerdict:
-        ports = subject.context.inventory.ports
-        port = ports.pgbouncer if kind is UriKind.POOLED else ports.primary
-        login = subject.login_for_port(port, admin=admin)
-        refused = (
-            kind is UriKind.POOLED and admin and not subject.context.inventory.pgbouncer.superuser_access
-        )
-        if refused:
-            return _check_rejected(subject, login, "pgbouncer.superuser_access")
-        if not admin and subject.rejects_application(port):
-            return _check_rejected(subject, subject.context.application_login(port), "its access rule")
-        found, problems = _log_in_through_proxies(subject, login)
-        wrong = [f"{p}: connected to a replica" for p, (_, replica) in found.items() if replica]
-        wrong += [f"{p}: logged in as {who}" for p, (who, _) in found.items() if who != login.user]
-        inventory = subject.context.inventory
-        evidence = [
-            format_libpq_uri(
-                Endpoint.from_inventory(
-                    inventory, subject.context.credentials, kind, user="superuser" if admin else "app"
-                )
+def check_login(subject: AcceptanceSubject, kind: UriKind, *, admin: bool) -> CheckVerdict:
+    """Check that the user can log in through every proxy with this kind of connection string."""
+    inventory = subject.context.inventory
+    ports = inventory.ports
+    port = ports.pgbouncer if kind is UriKind.POOLED else ports.primary
+    login = subject.login_for_port(port, admin=admin)
+    if kind is UriKind.POOLED and admin and not inventory.pgbouncer.superuser_access:
+        return _check_rejected(subject, login, "pgbouncer.superuser_access")
+    if not admin and subject.rejects_application(port):
+        return _check_rejected(subject, subject.context.application_login(port), "its access rule")
+    found, problems = _log_in_through_proxies(subject, login)
+    wrong = [f"{p}: connected to a replica" for p, (_, replica) in found.items() if replica]
+    wrong += [f"{p}: logged in as {who}" for p, (who, _) in found.items() if who != login.user]
+    evidence = [
+        format_libpq_uri(
+            Endpoint.from_inventory(
+                inventory, subject.context.credentials, kind, user="superuser" if admin else "app"
             )
-        ]
-        if inventory.cluster.load_balancer:
-            evidence.append(
-                f"{inventory.cluster.load_balancer} is not managed by kbpg: tested the proxies behind it"
-            )
-        evidence += [f"{proxy}: logged in as {who}, accepts writes" for proxy, (who, _) in found.items()]
-        return verdict_from_problems(
-            [*problems, *wrong], f"{login.user} can log in through {len(found)} proxies", evidence
         )
-
-    return check_login
+    ]
+    if inventory.cluster.load_balancer:
+        evidence.append(
+            f"{inventory.cluster.load_balancer} is not managed by kbpg: tested the proxies behind it"
+        )
+    evidence += [f"{proxy}: logged in as {who}, accepts writes" for proxy, (who, _) in found.items()]
+    return verdict_from_problems(
+        [*problems, *wrong], f"{login.user} can log in through {len(found)} proxies", evidence
+    )
 
 
 def _log_in_through_proxies(
@@ -362,7 +356,7 @@ def _make_connection_string_check(kind: UriKind, *, admin: bool) -> AcceptanceCh
         f"connect-{'admin' if admin else 'app'}-{words}",
         f"connection string works with {user}, {words}",
         "Access",
-        make_login_check(kind, admin=admin),
+        partial(check_login, kind=kind, admin=admin),
         ("leader",),
     )
 
@@ -389,7 +383,6 @@ QUERY_SLEEP_SECONDS = 20
 QUERY_START_TIMEOUT = 5.0
 """Seconds for the query to appear in pg_stat_activity."""
 CANCELS_PER_READ_ROUTE = 3
-"""Queries to cancel on each route to the replicas."""
 CANCEL_TIMEOUT = 5.0
 """Seconds from the cancel request until the client gets the error; measured: milliseconds."""
 
@@ -544,8 +537,6 @@ PGBOUNCER_CONNECTION_LABELS = {"CLIENTS": "PgBouncer client", "SERVERS": "PgBoun
 def _pass_if_tls_off(
     examine: Callable[[AcceptanceSubject], CheckVerdict],
 ) -> Callable[[AcceptanceSubject], CheckVerdict]:
-    """Wrap a check so that it passes without running if the inventory turns TLS off."""
-
     def check_unless_tls_off(subject: AcceptanceSubject) -> CheckVerdict:
         if subject.context.inventory.tls.mode == "off":
             return CheckVerdict(

@@ -91,7 +91,6 @@ class CheckResult:
     applicable: bool = True
 
     def to_json(self) -> dict[str, Any]:
-        """Return the representation for `--json`."""
         return {
             "id": self.id,
             "title": self.title,

@@ -248,7 +248,6 @@ ProxyCheck = Callable[[str], tuple[list[str], str]]
 
 
 def _check_each_proxy(subject: AcceptanceSubject, summary: str, look: ProxyCheck) -> CheckVerdict:
-    """Run `look` for every proxy and combine the results."""
     problems, evidence = [], []
     lost = subject.snapshot.unreachable
     for name in subject.context.proxy_names:
@@ -358,7 +357,6 @@ def check_pgbouncer_scram(subject: AcceptanceSubject) -> CheckVerdict:
 
 
 def check_pgbouncer_pool_sizes(subject: AcceptanceSubject) -> CheckVerdict:
-    """Check that the pool sizes and limits match the inventory."""
     wanted = subject.context.inventory.pgbouncer
     sizes = {
         "default_pool_size": servers_per_process(wanted.pool_size, wanted.processes),

@@ -18,7 +18,6 @@ from kbpg.health.acceptance.attempts import AttemptFailed, describe_failure
 
 TABLE_PREFIX = "kbpg_validate_"
 VECTOR_DIMENSIONS = 16
-"""Dimensions of the test vectors."""
 ABANDONED_TABLE_AGE = "1 hour"
 """The age at which a table left behind by a killed `kbpg validate` is dropped by the next one."""
 

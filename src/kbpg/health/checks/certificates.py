@@ -107,7 +107,6 @@ def _report_ca_expiry(snapshot: Snapshot, ends: datetime, now: datetime) -> Obse
 
 
 def _expiry_severity(snapshot: Snapshot, ends: datetime, now: datetime) -> Severity:
-    """Return critical only if the certificate has expired and TLS is in use."""
     late = ends <= now and snapshot.inventory.tls.mode != "off"
     return Severity.CRITICAL if late else Severity.WARNING
 

@@ -16,7 +16,6 @@ from kbpg.health.snapshot import Snapshot
 UNLINKED_SERVER_STATES = ("idle", "used")
 """The SHOW SERVERS states of a server connection that is not linked to a client."""
 EVIDENCE_LINES = 5
-"""How many of the last lines are shown as evidence."""
 
 
 def check_leaked_session_state(snapshot: Snapshot) -> Iterable[Observation]:

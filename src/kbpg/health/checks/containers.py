@@ -57,7 +57,6 @@ from kbpg.steps.s00_credentials import (
 from kbpg.steps.s01_prepare import host_requirements
 
 STEP_BY_CONTAINER = {PATRONI: "02", HAPROXY: "03", PGBOUNCER: "04"}
-"""The step that manages each container."""
 EVIDENCE_LINES = 8
 """How many of the last log lines a finding includes."""
 
@@ -223,7 +222,7 @@ def check_config_not_loaded(snapshot: Snapshot) -> Iterable[Observation]:
     for _, found in _unexpected_differences(snapshot, LoadedConfiguration):
         host = found.placed.place
         name = found.placed.resource.id.removeprefix("loaded:")
-        if name in STEP_BY_CONTAINER and snapshot.container_state(host, name) == "running":
+        if name in STEP_BY_CONTAINER and snapshot.is_running(host, name):
             will = f"reload the configuration of {name} on {host}"
             yield Observation(
                 host,
@@ -234,7 +233,6 @@ def check_config_not_loaded(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_shared_data_directory(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the other containers that mount kbpg's data directory."""
     for host in snapshot.connected_db_hosts:
         names = snapshot.containers_fact(host).names
         for each in snapshot.facts.get_or_none(NeighboursFact(names), host) or ():
@@ -439,7 +437,7 @@ def check_missing_images(snapshot: Snapshot) -> Iterable[Observation]:
                 continue
             if container == PATRONI and spec.name in found and snapshot.is_between_stores(host.name):
                 continue
-            running = snapshot.container_state(host.name, container) == "running"
+            running = snapshot.is_running(host.name, container)
             seen = f"image {spec.name} is {'not the expected build' if spec.name in found else 'missing'}"
             will = f"copy the image {spec.name} to {host.name} from a host that has it, or build it"
             yield Observation(

@@ -41,10 +41,9 @@ FIXED_PATRONI = "4.1.6"
 
 
 def check_patroni_responding(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the nodes whose container is running but whose REST API is not responding."""
     for problem in snapshot.health.of_kind(rules.PATRONI_UNRESPONSIVE):
         host, why = problem.host, problem.detail
-        if snapshot.container_state(host, PATRONI) == "running":
+        if snapshot.is_running(host, PATRONI):
             fresh = snapshot.is_recently_started(host, PATRONI)
             seen = f"Patroni is not responding{', but has only just started' if fresh else ''}: {why}"
             yield observe_unresponsive(snapshot, host, seen)

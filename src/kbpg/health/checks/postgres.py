@@ -235,9 +235,7 @@ PLUGINS_SETTING = "output_plugin_libraries"
 PLUGINS_SETTING_SINCE = "16.15"
 """The first PostgreSQL that allows only the output plugins listed in that setting."""
 DEFAULT_OUTPUT_PLUGINS = ("pgoutput", "test_decoding")
-"""The setting's default."""
 MAX_LISTED_INDEXES = 12
-"""Maximum number of indexes that a finding lists."""
 
 
 @dataclass(frozen=True)

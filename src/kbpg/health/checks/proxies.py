@@ -44,14 +44,10 @@ OUT_OF_SERVICE_WHY = (
 ROUTING_FAULT = (*HAPROXY_DOWN, *NO_SINGLE_PRIMARY, "haproxy-route-wrong", "haproxy-no-leader")
 
 
-def _is_haproxy_running(snapshot: Snapshot, proxy: str) -> bool:
-    return snapshot.container_state(proxy, HAPROXY) == "running"
-
-
 def check_haproxy_responding(snapshot: Snapshot) -> Iterable[Observation]:
     for problem in snapshot.health.of_kind(rules.HAPROXY_UNRESPONSIVE):
         proxy, why = problem.host, problem.detail
-        if _is_haproxy_running(snapshot, proxy):
+        if snapshot.is_running(proxy, HAPROXY):
             will = f"reapply the inventory's configuration to HAProxy on {proxy}"
             yield Observation(
                 proxy,
@@ -135,7 +131,7 @@ def check_query_through_haproxy(snapshot: Snapshot) -> Iterable[Observation]:
     port = snapshot.inventory.ports.primary
     for proxy in snapshot.connected_proxies:
         why = snapshot.query_error(snapshot.ask.views.primary, proxy)
-        if why and AUTHENTICATION_FAILED not in why and _is_haproxy_running(snapshot, proxy):
+        if why and AUTHENTICATION_FAILED not in why and snapshot.is_running(proxy, HAPROXY):
             evidence = _format_server_states(
                 each for each in snapshot.haproxy_servers(proxy) or () if each.proxy == "primary"
             )
@@ -269,7 +265,7 @@ HAPROXY_FAULT = ("haproxy-silent", "haproxy-no-leader", "haproxy-route-wrong", "
 def check_pgbouncer_responding(snapshot: Snapshot) -> Iterable[Observation]:
     for problem in snapshot.health.of_kind(rules.PGBOUNCER_UNRESPONSIVE):
         proxy, why = problem.host, problem.detail
-        if snapshot.container_state(proxy, PGBOUNCER) == "running":
+        if snapshot.is_running(proxy, PGBOUNCER):
             will = f"reapply the inventory's configuration to PgBouncer on {proxy}"
             yield Observation(
                 proxy,
@@ -335,9 +331,9 @@ def check_auth_query(snapshot: Snapshot) -> Iterable[Observation]:
     repair = step_repair("04", CLUSTER, "recreate pgbouncer.user_lookup with its owner and privileges")
     for _, found in snapshot.drifted_resources(AuthQuery):
         missing = found.change is not None and found.change.have is ABSENT
-        seen = "function pgbouncer.{} does not exist" if missing else "function pgbouncer.{} was modified"
+        state = "does not exist" if missing else "was modified"
         evidence = () if missing else found.lines
-        yield Observation(CLUSTER, seen.format("user_lookup"), evidence, repair=repair)
+        yield Observation(CLUSTER, f"function pgbouncer.user_lookup {state}", evidence, repair=repair)
         return
     for proxy in snapshot.connected_proxies:
         why = snapshot.query_error(snapshot.ask.views.pooled, proxy)
@@ -572,7 +568,7 @@ def check_read_only_routes(snapshot: Snapshot) -> Iterable[Observation]:
     for proxy in snapshot.connected_proxies:
         for way, view, part in _read_only_routes(snapshot):
             why = snapshot.query_error(view, proxy)
-            if not why or AUTHENTICATION_FAILED in why or snapshot.container_state(proxy, part) != "running":
+            if not why or AUTHENTICATION_FAILED in why or not snapshot.is_running(proxy, part):
                 continue
             # `haproxy-replica-down` reports the case in which no node is available for reads
             if (
@@ -591,7 +587,6 @@ def _has_replica_up(snapshot: Snapshot, proxy: str) -> bool | None:
 
 
 def check_reads_on_primary(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the proxies that route reads to the primary although a replica is up."""
     for proxy in snapshot.connected_proxies:
         for way, view, part in _read_only_routes(snapshot):
             rows = snapshot.facts.get_or_none(view, proxy)

@@ -56,13 +56,9 @@ def check_raft_password(snapshot: Snapshot) -> Iterable[Observation]:
 
 def _has_wrong_password(snapshot: Snapshot, host: str) -> bool:
     error = snapshot.facts.get_error(snapshot.ask.member, host)
-    if not isinstance(error, RaftPasswordMismatch) or not _is_patroni_container_running(snapshot, host):
+    if not isinstance(error, RaftPasswordMismatch) or not snapshot.is_running(host, PATRONI):
         return False
     return not isinstance(error, RaftConnectionClosed) or not snapshot.is_recently_started(host, PATRONI)
-
-
-def _is_patroni_container_running(snapshot: Snapshot, host: str) -> bool:
-    return snapshot.container_state(host, PATRONI) == "running"
 
 
 def check_corrupt_raft_log(snapshot: Snapshot) -> Iterable[Observation]:
@@ -104,10 +100,9 @@ def _raft_log_repair_and_remedy(snapshot: Snapshot, host: str) -> tuple[Repair |
 
 
 def check_raft_responding(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the members that are not responding although their container is running."""
     for problem in snapshot.health.of_kind(rules.MEMBER_UNRESPONSIVE):
         host = problem.host
-        if not _has_wrong_password(snapshot, host) and _is_patroni_container_running(snapshot, host):
+        if not _has_wrong_password(snapshot, host) and snapshot.is_running(host, PATRONI):
             yield observe_unresponsive(snapshot, host, problem.detail)
 
 
@@ -168,7 +163,6 @@ def check_unreachable_members(snapshot: Snapshot) -> Iterable[Observation]:
             remedy=snapshot.format_ssh_command(
                 hosts[0], f"timeout 3 bash -c '</dev/tcp/{partner.replace(':', '/')}'"
             ),
-            about=(name,),
         )
 
 

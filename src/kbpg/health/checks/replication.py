@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from kbpg.cluster.assessment import rules
@@ -168,26 +169,21 @@ REPLICATION_CHECKS = (
 
 
 CAUSES_NEEDING_REINIT = frozenset({"replica-no-checkpoint", "replica-wal-removed", "replica-diverged"})
-"""Causes that only reinitializing the replica can fix."""
 
 
-def streaming_check_for_cause(cause: str) -> Callable[[Snapshot], Iterable[Observation]]:
-
-    def check_replicas(snapshot: Snapshot) -> Iterable[Observation]:
-        for host in snapshot.connected_db_hosts:
-            found = diagnose_replica(snapshot, host)
-            if found and found.cause == cause and not _is_catching_up_from_archive(snapshot, host):
-                leader = snapshot.primary or ""
-                full = diagnose_slot_exhaustion(snapshot, leader) if cause == "replica-slot-missing" else None
-                yield Observation(
-                    host,
-                    f"is not streaming from {leader}: {found.said}",
-                    (*found.evidence, full[0]) if full else found.evidence,
-                    full[1] if full else "",
-                    repair=None if full else _choose_replica_repair(snapshot, found, leader),
-                )
-
-    return check_replicas
+def check_streaming_failure(cause: str, snapshot: Snapshot) -> Iterable[Observation]:
+    for host in snapshot.connected_db_hosts:
+        found = diagnose_replica(snapshot, host)
+        if found and found.cause == cause and not _is_catching_up_from_archive(snapshot, host):
+            leader = snapshot.primary or ""
+            full = diagnose_slot_exhaustion(snapshot, leader) if cause == "replica-slot-missing" else None
+            yield Observation(
+                host,
+                f"is not streaming from {leader}: {found.said}",
+                (*found.evidence, full[0]) if full else found.evidence,
+                full[1] if full else "",
+                repair=None if full else _choose_replica_repair(snapshot, found, leader),
+            )
 
 
 def check_replicas_rejoining(snapshot: Snapshot) -> Iterable[Observation]:
@@ -210,7 +206,7 @@ def _is_catching_up_from_archive(snapshot: Snapshot, host: str) -> bool:
 
 
 def check_required_wal_removed(snapshot: Snapshot) -> Iterable[Observation]:
-    yield from streaming_check_for_cause("replica-wal-removed")(snapshot)
+    yield from check_streaming_failure("replica-wal-removed", snapshot)
     for host in snapshot.connected_db_hosts:
         found = diagnose_replica(snapshot, host)
         if found and _is_catching_up_from_archive(snapshot, host):
@@ -232,12 +228,11 @@ def diagnose_slot_exhaustion(snapshot: Snapshot, leader: str) -> tuple[str, str]
         return None
     ours = {member_slot_name(name) for name in snapshot.context.db_names}
     idle = [str(name) for name, _, active, *_ in rows if not active and name not in ours]
-    drop = [drop_slot_sql(name) for name in idle[:1]]
     names = ", ".join(str(row[0]) for row in rows)
     return (
         f"all {most} replication slots on {leader} are in use: {names}",
-        format_psql_command(snapshot, leader, *drop)
-        if drop
+        format_psql_command(snapshot, leader, drop_slot_sql(idle[0]))
+        if idle
         else "raise max_replication_slots in the inventory, then {kbpg} apply-all",
     )
 
@@ -321,7 +316,7 @@ STREAMING_CHECKS = (
         Severity.CRITICAL,
         "this replica's data is corrupt or incompletely copied, so PostgreSQL cannot start; it must be reinitialized",
         REPAIR_COMMAND,
-        streaming_check_for_cause("replica-no-checkpoint"),
+        partial(check_streaming_failure, "replica-no-checkpoint"),
         explained_by=(*REPLICA_HOST_FAULT, *NO_SINGLE_PRIMARY),
     ),
     Check(
@@ -330,7 +325,7 @@ STREAMING_CHECKS = (
         Severity.CRITICAL,
         "this replica has WAL that the primary lacks, so it cannot follow; it must be rewound or reinitialized",
         REPAIR_COMMAND,
-        streaming_check_for_cause("replica-diverged"),
+        partial(check_streaming_failure, "replica-diverged"),
         explained_by=(*REPLICA_HOST_FAULT, *NO_SINGLE_PRIMARY),
     ),
     Check(
@@ -349,7 +344,7 @@ STREAMING_CHECKS = (
         Severity.CRITICAL,
         "its system identifier differs from the primary's; kbpg does not delete another cluster's data",
         "{kbpg} step 01 --host {host}",
-        streaming_check_for_cause("replica-foreign"),
+        partial(check_streaming_failure, "replica-foreign"),
         explained_by=(*REPLICA_HOST_FAULT, "identity-differs"),
     ),
     Check(
@@ -358,7 +353,7 @@ STREAMING_CHECKS = (
         Severity.CRITICAL,
         "the replica cannot log in to the primary, so it receives no WAL",
         "{kbpg} step 02",
-        streaming_check_for_cause("replica-password"),
+        partial(check_streaming_failure, "replica-password"),
         explained_by=(*REPLICA_HOST_FAULT, "role-password", "role-missing"),
     ),
     Check(
@@ -367,7 +362,7 @@ STREAMING_CHECKS = (
         Severity.CRITICAL,
         "the replica requests a slot that does not exist on the primary, so it receives no WAL",
         REPAIR_COMMAND,
-        streaming_check_for_cause("replica-slot-missing"),
+        partial(check_streaming_failure, "replica-slot-missing"),
         explained_by=(*REPLICA_HOST_FAULT, *NO_SINGLE_PRIMARY),
     ),
     Check(
@@ -375,7 +370,7 @@ STREAMING_CHECKS = (
         "replica is not streaming",
         Severity.CRITICAL,
         "this replica is falling behind, and promoting it would lose the commits that it has not received",
-        "{kbpg} diagnose repair --host {host}",
+        REPAIR_COMMAND,
         check_replicas_streaming,
         explained_by=(
             *REPLICA_HOST_FAULT,

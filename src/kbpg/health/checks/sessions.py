@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.queries import LOCK_WAIT_SECONDS
+from kbpg.health.activity import queue_behind
 from kbpg.health.check import Check, Observation
 from kbpg.health.finding import Severity
 from kbpg.health.incident_queries import Backend, Prepared
@@ -53,17 +54,6 @@ def _pooled_clients_wait(snapshot: Snapshot) -> bool:
     )
 
 
-def _queue_behind(pid: int, sessions: Sequence[Backend]) -> list[Backend]:
-    queue = list[Backend]()
-    reached = {pid}
-    while more := [
-        each for each in sessions if each.pid not in reached and not reached.isdisjoint(each.blocked_by)
-    ]:
-        queue += more
-        reached |= {each.pid for each in more}
-    return queue
-
-
 def check_lock_queues(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the head of each queue. `pg_blocking_pids` reports any prepared transaction as pid 0."""
     host = snapshot.primary or ""
@@ -81,7 +71,7 @@ def check_lock_queues(snapshot: Snapshot) -> Iterable[Observation]:
     ]
     is_pool_full = _pooled_clients_wait(snapshot) or rules.locks_fill_a_pool(snapshot.health.state)
     for pid, who, remedy, advice in heads:
-        queue = _queue_behind(pid, sessions)
+        queue = queue_behind(pid, sessions)
         fills_pool = is_pool_full and len(queue) >= min(10, snapshot.inventory.pgbouncer.pool_size)
         waiters = [each for each in queue if each.is_client and each.waited > LOCK_WAIT_SECONDS]
         lasting = len(waiters) >= rules.MIN_LOCK_QUEUE
