@@ -154,7 +154,6 @@ class ShellSyntaxError(Exception):
     def __init__(self, name: str | None, text: str) -> None:
         super().__init__(text)
         self.name = name
-        self.text = text
 
 
 @dataclass(frozen=True)
@@ -444,7 +443,7 @@ class _FileParser:
             self._require_text(line)
             found = parse_assignment(line)
         except ShellSyntaxError as exc:
-            self.add_problem(number, self._name_if_safe_to_show(exc.name), exc.text)
+            self.add_problem(number, self._name_if_safe_to_show(exc.name), str(exc))
             self._record_line_number(number, exc.name)
             return
         if found:

@@ -59,7 +59,6 @@ def etcd_image(context: Context) -> ImageSpec:
 
 
 def exporters_image(context: Context) -> ImageSpec:
-    """Return the image with the exporters for all hosts."""
     return _image_spec(context, EXPORTERS_IMAGE, "monitoring/exporters.Dockerfile.j2")
 
 

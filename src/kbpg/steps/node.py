@@ -187,9 +187,8 @@ def cluster_healthy_probe(context: Context) -> Probe:
             return []
         missing = [name for name in away if name in left]
         streaming = f"{len(names) - 1 - len(away)} of {len(names) - 1} replicas streaming"
-        return (
-            [f"{streaming}; {', '.join(missing)} {is_or_are(missing)} excluded by --host"] if missing else []
-        )
+        verb = "is" if len(missing) == 1 else "are"
+        return [f"{streaming}; {', '.join(missing)} {verb} excluded by --host"] if missing else []
 
     def collect_node_logs(runtime: Runtime) -> list[str]:
         lines = []
@@ -215,10 +214,6 @@ def cluster_healthy_probe(context: Context) -> Probe:
         remarks_of=describe_excluded_replicas,
         follows_nodes=True,
     )
-
-
-def is_or_are(names: list[str]) -> str:
-    return "is" if len(names) == 1 else "are"
 
 
 # --- Patroni's files and container ---
@@ -276,25 +271,19 @@ def patroni_file_resources(context: Context, host: Host) -> list[File]:
 
 def patroni_container_resources(context: Context, host: Host) -> list[Placed]:
     """Return the resources for Patroni on `host`: the container, no memory limit (ADR 0019), and the reload."""
-    config = _configuration(context, host)
-    container = _container(context, host, config)
-    loaded = _loaded_configuration(context, host, config)
+    loaded = _loaded_configuration(context, host)
+    container = _container(context, host, loaded.config)
     limit = MemoryLimit(container.spec, DB_CONTAINERS)
     return [Placed(host.name, resource) for resource in (container, limit, loaded)]
 
 
 def early_reload_resource(context: Context, host: Host) -> Placed:
     """Return an early reload of a Patroni that will be restarted, so that pg_hba admits new hosts when they clone."""
-    config = _configuration(context, host)
-    container = _container(context, host, config)
-    loaded = _loaded_configuration(context, host, config)
+    loaded = _loaded_configuration(context, host)
+    container = _container(context, host, loaded.config)
     return Placed(
         host.name, LoadedBeforeReplacement(loaded, container, NodeFact(context.inventory.ports.patroni))
     )
-
-
-def _configuration(context: Context, host: Host) -> ContainerConfiguration:
-    return _config_directory(context, host).configuration(*_config_file_contents(context, host).values())
 
 
 def _container(context: Context, host: Host, config: ContainerConfiguration) -> Container:
@@ -302,9 +291,8 @@ def _container(context: Context, host: Host, config: ContainerConfiguration) -> 
     return NodeContainer(patroni_container_spec(context, host), config, node)
 
 
-def _loaded_configuration(
-    context: Context, host: Host, config: ContainerConfiguration
-) -> LoadedConfiguration:
+def _loaded_configuration(context: Context, host: Host) -> LoadedConfiguration:
+    config = _config_directory(context, host).configuration(*_config_file_contents(context, host).values())
     reload = partial(_reload_patroni, context)
     after_rollback = partial(_reload_after_rollback, context)
     return LoadedConfiguration(

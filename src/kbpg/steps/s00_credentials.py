@@ -133,7 +133,6 @@ class PkiFiles(Resource):
         }
 
     def fix(self, runtime: Runtime, change: Change) -> None:
-        """Write the missing and outdated files."""
         write(self._pki, runtime.facts.get(self._fact))
 
 
@@ -262,10 +261,9 @@ class CredentialsFile(Resource):
     """The credentials file is complete, can be sourced by a shell, and is readable only by its owner."""
 
     def __init__(self, context: Context) -> None:
-        self._path = context.inventory.credentials_path
         self._context = context
         self._fact = CredentialsFact.from_context(context)
-        self.id = f"file:{self._path}"
+        self.id = f"file:{self._fact.path}"
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
@@ -287,7 +285,7 @@ class CredentialsFile(Resource):
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Write the file, keeping its existing entries."""
         found = runtime.facts.get(self._fact)
-        file.write(self._path, file.render(self._context.credentials, found))
+        file.write(self._fact.path, file.render(self._context.credentials, found))
 
 
 def stages(context: Context) -> Sequence[Stage]:

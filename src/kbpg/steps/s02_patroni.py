@@ -47,8 +47,7 @@ from kbpg.steps.resources.identity import (
 )
 from kbpg.steps.resources.image import Images
 from kbpg.steps.resources.image_rollout import ImageCheckedRollout, NoObsoleteLibraries
-from kbpg.steps.resources.locales import ImageLocales
-from kbpg.steps.resources.locales import required_locales as wanted_locales
+from kbpg.steps.resources.locales import ImageLocales, required_locales
 from kbpg.steps.resources.new_servers import HaproxyNewServers
 from kbpg.steps.resources.parameter_recovery import StartupParameters
 from kbpg.steps.resources.patroni import (
@@ -64,7 +63,7 @@ from kbpg.steps.resources.roles import RewindPrivileges, SuperuserAccess
 from kbpg.steps.resources.rolling import RestartOrder
 from kbpg.steps.resources.shrinking_pools import ShrunkPools
 from kbpg.steps.resources.versions import RecordedVersions, VersionsRecordedBeforeUpdate
-from kbpg.steps.s03_haproxy import reload_haproxy_config as reload_haproxy
+from kbpg.steps.s03_haproxy import reload_haproxy_config
 from kbpg.steps.selection import StageId
 
 
@@ -80,7 +79,7 @@ def stages(
     config = DynamicConfig(context)
     node = NodeFact(context.inventory.ports.patroni)
     image = patroni_image(context)
-    needed = wanted_locales(context.inventory)
+    needed = required_locales(context.inventory)
     rollout = ImageCheckedRollout(
         context, image, adopting=adopting, allow_collation_change=allow_collation_change
     )
@@ -139,7 +138,7 @@ def stages(
 def _managed_node_stages(context: Context, rollout: Rollout) -> Sequence[Stage]:
     """Return the stages that create or update the nodes of a cluster that kbpg manages."""
     hosts = context.db_hosts
-    reload = partial(reload_haproxy, context)
+    reload = partial(reload_haproxy_config, context)
     files = tuple(Placed(host.name, file) for host in hosts for file in patroni_file_resources(context, host))
     pools = tuple(Placed(host.name, ShrunkPools(context, host)) for host in context.inventory.proxies)
     nodes = tuple(p for host in hosts for p in patroni_container_resources(context, host))
@@ -170,10 +169,7 @@ def _adoption_stages(context: Context, rollout: Rollout) -> Sequence[Stage]:
     roles = [*_patroni_roles(context), Role(context, credentials.app_user, credentials.app_password)]
 
     def node_resources(host: Host) -> list[Placed]:
-        before = [
-            SavedOriginalConfiguration(context, PATRONI, host_paths(context).patroni_dir),
-            *patroni_file_resources(context, host),
-        ]
+        before = [SavedOriginalConfiguration(context), *patroni_file_resources(context, host)]
         return [*(Placed(host.name, each) for each in before), *patroni_container_resources(context, host)]
 
     return (

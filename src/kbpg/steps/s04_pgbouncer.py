@@ -210,7 +210,7 @@ def without_listeners(ini: bytes) -> bytes:
 
 def _tracks_search_path(context: Context) -> bool:
     """PgBouncer can track only what the server reports, which includes search_path since PostgreSQL 18."""
-    return (context.oldest_major) >= 18
+    return context.oldest_major >= 18
 
 
 def _container_spec(context: Context, host: Host) -> ContainerSpec:

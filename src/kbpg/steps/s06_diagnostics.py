@@ -76,7 +76,7 @@ def _primary_agreement_probe(context: Context) -> Probe:
     def read_state(facts: Facts) -> State:
         # Both raise `NotKnown`, since a missing response does not count as agreement
         patroni.primary_from_facts(facts, ask.node, names)
-        for name in (each for each in names if each not in context.db_names_outside_limit):
+        for name in context.db_names_within_limit:
             facts.get(ClusterFact(port), name)
         kinds = [rules.PRIMARY_DISPUTED, rules.ON_NEW_STORE]
         return {"primary": _describe_problems(context, facts, ask, kinds) or "agreed"}

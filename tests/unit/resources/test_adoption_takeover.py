@@ -144,7 +144,7 @@ KEPT, FILES = ListingFact("/opt/keybuzz/kbpg/before-adoption"), ListingFact("/op
 
 
 def kept(labels: dict[str, str], there: set[str], files: set[str]) -> list[str]:
-    resource = SavedOriginalConfiguration(CONTEXT, "patroni", "/opt/keybuzz/patroni")
+    resource = SavedOriginalConfiguration(CONTEXT)
     container = {"patroni": {"Config": {"Labels": labels}}}
     known = {CONTAINERS.key: container, KEPT.key: frozenset(there), FILES.key: frozenset(files)}
     found = compare(Placed("db-2", resource), knowing({"db-2": known}, "db-2")).change
@@ -171,7 +171,7 @@ def test_interrupted_copy_is_repeated_before_files_are_removed() -> None:
 
     def fix(there: set[str]) -> list[str]:
         resource, container = (
-            SavedOriginalConfiguration(CONTEXT, "patroni", "/opt/keybuzz/patroni"),
+            SavedOriginalConfiguration(CONTEXT),
             {"Config": {"Labels": {}}},
         )
         known = {CONTAINERS.key: {"patroni": container}, KEPT.key: there, FILES.key: {"db1.yml"}}

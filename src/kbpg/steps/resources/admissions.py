@@ -271,14 +271,7 @@ class NoAdmissionOutsideLimit(NoAccidentalAdmission):
                 yield replace(rules_on(entrance), server=rules_on(node).server, roles=transition.new.roles)
 
     def _unread_outside_limit(self, facts: Facts, fact: Fact[object], names: Iterable[str]) -> list[str]:
-        unread = []
-        for name in names:
-            try:
-                facts.get(fact, name)
-            except NotKnown:
-                if name not in self._context.scope:
-                    unread.append(name)
-        return unread
+        return [name for name in names if name not in self._context.scope and facts.get_error(fact, name)]
 
     def _describe_problem(self, found: Sequence[Admission]) -> list[str]:
         return [

@@ -17,7 +17,7 @@ from kbpg.engine.model import ABSENT, Change, Resource, Runtime, Want
 from kbpg.inventory.document import is_patroni_4_or_newer
 from kbpg.inventory.services import UNPATCHED_MIN_TTL
 from kbpg.services.data_directory import DataFact
-from kbpg.services.docker import LABEL_SPEC, ContainersFact
+from kbpg.services.docker import DB_CONTAINERS, LABEL_SPEC
 from kbpg.services.layout import CONTAINER_UID, OWNER, PATRONI, REPLICATION_USER, host_paths
 from kbpg.services.patroni import (
     ConfigFact,
@@ -31,6 +31,7 @@ from kbpg.services.raft import RaftFact
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.steps.resources.files import DataDirectoryFact, ListingFact
 from kbpg.steps.resources.identity import NOT_RECORDED, HostClaim, is_adoption_in_progress
+from kbpg.steps.resources.patroni import is_primary
 
 # --- Checks before adoption ---
 # No single source is trusted: the running primary reports the system identifier, every data directory must have that
@@ -77,15 +78,12 @@ class AdoptionCheck:
             self._raft_files_fact,
             self._data_owner_fact,
             DataFact(self._data_mount_path),
-            ContainersFact((PATRONI,)),
+            DB_CONTAINERS,
         )
 
     @property
     def has_primary(self) -> bool:
-        return any(
-            (node := self.facts.get_or_none(self._node_fact, name)) and node.is_primary
-            for name in self.context.db_names
-        )
+        return any(is_primary(self.facts, self._node_fact, name) for name in self.context.db_names)
 
     def find_obstacles(self, host: str) -> list[str]:
         """Return the reasons why this db host and its cluster cannot be adopted; empty if all checks pass.
@@ -134,7 +132,7 @@ class AdoptionCheck:
             )
 
     def _check_container(self, host: str) -> Iterator[str]:
-        found = (self.facts.get_or_none(ContainersFact((PATRONI,)), host) or {}).get(PATRONI)
+        found = (self.facts.get_or_none(DB_CONTAINERS, host) or {}).get(PATRONI)
         if found is None:
             yield f"no container is named {PATRONI}; `docker rename NAME {PATRONI}` needs no restart"
             return
@@ -352,18 +350,16 @@ class SavedOriginalConfiguration(Resource):
 
     id = "adoption:kept aside"
 
-    def __init__(self, context: Context, container: str, directory: str) -> None:
+    def __init__(self, context: Context) -> None:
         self._kept = f"{host_paths(context).state_dir}/before-adoption"
-        self._container = container
-        self._directory = directory
-        self._last = f"{container}.json"  # written last: if it is missing, the copy may be incomplete
-        self._containers = ContainersFact((container,))
+        self._directory = host_paths(context).patroni_dir
+        self._last = f"{PATRONI}.json"  # written last: if it is missing, the copy may be incomplete
         self._there = ListingFact(self._kept)
-        self._files = ListingFact(directory)
-        self.facts = (self._containers, self._there, self._files)
+        self._files = ListingFact(self._directory)
+        self.facts = (DB_CONTAINERS, self._there, self._files)
 
     def _is_missing_or_managed(self, facts: Facts) -> bool:
-        found = facts.get(self._containers).get(self._container)
+        found = facts.get(DB_CONTAINERS).get(PATRONI)
         return found is None or LABEL_SPEC in (found["Config"].get("Labels") or {})
 
     def want(self, facts: Facts) -> Want:
@@ -389,11 +385,11 @@ class SavedOriginalConfiguration(Resource):
         host = runtime.host
         if "saved" in change.changed_keys():
             host.run(["install", "-d", "-m", "0700", self._kept])
-            shown = host.run(["docker", "inspect", self._container]).stdout
+            shown = host.run(["docker", "inspect", PATRONI]).stdout
             if runtime.facts.get(self._files):
                 host.run(["cp", "-a", self._directory, f"{self._kept}/"])
             host.write(f"{self._kept}/{self._last}", shown.encode(), owner="0:0", mode=0o600)
-            runtime.say(f"saved the original configuration of {self._container} in {self._kept}")
+            runtime.say(f"saved the original configuration of {PATRONI} in {self._kept}")
         if others := self._other_files(runtime.facts):
             host.run(["rm", "-f", *(f"{self._directory}/{name}" for name in others)])
 

@@ -25,7 +25,6 @@ from kbpg.services.layout import HAPROXY, OWNER, host_paths
 from kbpg.steps.resources.container import ContainerConfiguration
 
 HAPROXY_CONFIG_MODE = 0o640
-"""File mode of haproxy.cfg."""
 _VERIFYHOST = re.compile(r" verifyhost '?([^\s']+)'?")
 """This matches what templates/haproxy/haproxy.cfg.j2 renders."""
 
@@ -113,7 +112,6 @@ class HaproxyServerNames(Resource):
         return replace_old_host_names(self._inventory, text)
 
     def fix(self, runtime: Runtime, change: Change) -> None:
-        """Edit HAProxy's configuration and reload it."""
         text = self._edit(self._haproxy_config_text(runtime.facts)).encode()
         runtime.host.run(["rm", "-f", self._marker.path])
         runtime.host.write(self._file.path, text, owner=OWNER, mode=HAPROXY_CONFIG_MODE)

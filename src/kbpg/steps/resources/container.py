@@ -88,7 +88,6 @@ def log_tail_script(name: str, lines: int) -> str:
 
 NO_NEW_PRIVILEGES = "no-new-privileges"
 NO_HEALTH_CHECK = "disabled"
-"""Shown for a container without a health check."""
 ALL_CAPABILITIES = ("ALL",)
 """Drop every capability: services that run as 999:999 and listen above port 1023 need none."""
 PROXY_PIDS_LIMIT = 1024

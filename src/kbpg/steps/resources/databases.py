@@ -43,6 +43,7 @@ class PrimaryResource(Resource):
     """A PostgreSQL object that is read and changed on the primary; statements run in `database`."""
 
     def __init__(self, context: Context, database: str = "postgres") -> None:
+        self._context = context
         self._node = NodeFact(context.inventory.ports.patroni)
         self._future_primary = ""
         self._hosts = context.db_names
@@ -165,7 +166,6 @@ class Database(PrimaryResource):
     def __init__(self, context: Context, database: OwnDatabase) -> None:
         super().__init__(context)
         self.id = f"database:{database.name}"
-        self._context = context
         self._name = database.name
         self._owner = context.inventory.owner_of(database)
         self._locale = context.inventory.locale_of(database)
@@ -312,7 +312,6 @@ class Extension(PrimaryResource):
         self._owner = context.inventory.owner_of(database)
         self._name = name
         self._version = version
-        self._inventory = context.inventory
         self._fact = extensions_fact(context, database.name)
         self.facts = (self._fact,)
 
@@ -340,7 +339,7 @@ class Extension(PrimaryResource):
         create = SQL("CREATE EXTENSION {}").format(name)
         if self._version:
             create += SQL(" VERSION {}").format(version)
-        if (setup := extension_catalog(self._inventory).get(self._name)) and setup.schema:
+        if (setup := extension_catalog(self._context.inventory).get(self._name)) and setup.schema:
             grant = SQL("; GRANT USAGE ON SCHEMA {} TO {}")  # in the same transaction
             create += grant.format(Identifier(setup.schema), Identifier(self._owner))
         self.execute(runtime, SQL(_SET_SEARCH_PATH_SQL), role, create)
@@ -417,7 +416,6 @@ class UnmanagedObjects(PrimaryResource):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._context = context
         self._roles = RolesFact(self._login)
         self._databases = databases_fact(context)
         self.facts = (self._roles, self._databases)

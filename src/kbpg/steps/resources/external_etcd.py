@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, NotKnown
+from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Requirement
 from kbpg.services.consensus_record import find_record, record_facts
 from kbpg.services.data_directory import Ownership
@@ -22,9 +20,7 @@ class ExternalEtcdAccess(Requirement):
 
     def __init__(self, context: Context) -> None:
         self._view = ExternalEtcdFact.from_context(context)
-
-    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        return [(place, self._view)]
+        self.facts = (self._view,)
 
     def problem(self, facts: Facts) -> list[str]:
         view = facts.get(self._view)
@@ -48,10 +44,7 @@ class ExternalEtcdKeys(Requirement):
         self._record = cluster_record_fact(inventory)
         self._data = data_directory_fact(inventory)
         self._node = patroni_node_fact(inventory)
-
-    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        wanted = (self._view, self._data, self._node, *record_facts(context))
-        return [(name, fact) for name in context.db_names for fact in wanted]
+        self.facts = (self._view, self._data, self._node, *record_facts(context))
 
     def problem(self, facts: Facts) -> list[str]:
         names = self._context.db_names

@@ -127,7 +127,6 @@ class DirectoryFact(ShellFact[tuple[str, int] | None]):
 
     @staticmethod
     def together(questions: Sequence[DirectoryFact]) -> CombinedQueries:
-        """Return one command that checks many directories."""
         return batch_stat_script(
             [question.path for question in questions], _DIRECTORY_STAT, [""] * len(questions)
         )

@@ -162,7 +162,7 @@ def _exporter_port_rules(
     if inventory.monitoring is None:
         return ()
     ports = inventory.ports
-    sources = merge_networks([*everywhere, *map(ip_network, inventory.monitoring.scrape_from)])
+    sources = merge_networks([*everywhere, *_scraper_networks(inventory)])
     pgbouncer = [
         PortRule(process.metrics_port(ports.pgbouncer_metrics), "metrics of PgBouncer", sources)
         for process in pooler_processes(inventory.pgbouncer.processes)

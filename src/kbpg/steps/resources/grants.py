@@ -104,7 +104,6 @@ ALL_PRIVILEGES: Mapping[str, tuple[str, ...]] = {
 """Every privilege that can be granted (PostgreSQL's manual, table 5.2), and so may have to be revoked."""
 MAINTAIN_SINCE = 17
 GRANT_KEYWORDS = {"database": "DATABASE", "schema": "SCHEMA", "tables": "TABLE", "sequences": "SEQUENCE"}
-"""The GRANT keyword for each kind of object."""
 Rows = Sequence[tuple[Any, ...]]
 
 
@@ -200,7 +199,6 @@ class DatabaseGrant(PrimaryResource):
         self._role = role
         self._database = database
         self._wanted = DATABASE_PRIVILEGES[access]
-        self._context = context
         self._fact = RowsFact(self._login, "database grants", _DATABASE_GRANTS_QUERY)
         self.given = RowsFact(self._login, "database grants by others", _NON_OWNER_DATABASE_GRANTS_QUERY)
         self.facts = (self._fact, self.given)
@@ -255,7 +253,6 @@ class SchemaGrant(PrimaryResource):
         self._schema = schema
         self._wanted = SCHEMA_PRIVILEGES[access]
         self._creators = [name for name in creators if name != role]
-        self._context = context
         self._fact = RowsFact(self._login, "grants in schemas", _SCHEMA_GRANTS_QUERY)
         self.given = RowsFact(self._login, "grants in schemas by others", _NON_OWNER_SCHEMA_GRANTS_QUERY)
         self.held = RowsFact(self._login, "privileges on objects", _OBJECT_GRANTS_QUERY)

@@ -104,7 +104,6 @@ class RemovedFile(Resource):
 
     def __init__(self, path: str) -> None:
         self.id = f"removed:{path}"
-        self._path = path
         self._fact = FileFact(path)
         self.facts = (self._fact,)
 
@@ -115,7 +114,7 @@ class RemovedFile(Resource):
         return ABSENT if facts.get(self._fact) is None else {"file": "present"}
 
     def fix(self, runtime: Runtime, change: Change) -> None:
-        runtime.host.run(["rm", "-f", self._path])
+        runtime.host.run(["rm", "-f", self._fact.path])
 
 
 # --- The cluster record ---

@@ -140,9 +140,7 @@ class NoObsoleteLibraries(DynamicConfig):
             raise Refused(
                 f"could not list the installed extensions: {error.reason}", hint="kbpg diagnose"
             ) from error
-        containers = (
-            runtime.refresh_facts({primary: (DB_CONTAINERS,)}).get_or_none(DB_CONTAINERS, primary) or {}
-        )
+        containers = runtime.read(DB_CONTAINERS, primary) or {}
         labels = containers.get(PATRONI, {}).get("Config", {}).get("Labels") or {}
         if labels.get(LABEL_INPUTS) == self._image.inputs:  # no new image will bring a missing library
             require_startable(runtime, [primary], {PRELOAD_SETTING: preload_setting(self._context.inventory)})

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 BUILTIN_LOCALES = frozenset({"C", "POSIX", "C.UTF-8", "C.utf8"})
 """Locales that are part of the C library."""
 MAX_LOCALES_SHOWN = 12
-"""The most locales that a message lists."""
 
 
 def locale_clause(locale: str) -> Composed:
@@ -83,7 +82,6 @@ class ImageLocales(Resource):
     id = "locales"
 
     def __init__(self, image: str, inputs: str, names: Iterable[str]) -> None:
-        self._image = image
         self._inputs = inputs
         self._built = ImagesFact((image,))
         self._fact = LocalesFact(image, tuple(names))
@@ -94,9 +92,9 @@ class ImageLocales(Resource):
 
     def have(self, facts: Facts) -> Want:
         """Return each locale's encoding. Raises `NotKnown` until the image that the inventory describes exists."""
-        built = facts.get(self._built).get(self._image)
+        built = facts.get(self._built).get(self._fact.image)
         if built is None or built.inputs != self._inputs:
-            raise NotKnown(f"waiting for image {self._image}")
+            raise NotKnown(f"waiting for image {self._fact.image}")
         found, _ = facts.get(self._fact)
         # For an unknown name, the C library reports the encoding of the C locale
         return {name: "missing" if code in ("", "ANSI_X3.4-1968") else code for name, code in found.items()}

@@ -379,7 +379,7 @@ class DynamicConfig(Resource):
 
     def _describe_unapplied_parameters(self, facts: Facts) -> list[str]:
         """Return which of the inventory's parameters are adjusted or ignored, and why."""
-        leader = next((name for name in self._context.db_names if _is_primary(facts, self._node, name)), "")
+        leader = next((name for name in self._context.db_names if is_primary(facts, self._node, name)), "")
         there = facts.get_or_none(self.present, leader) if self._own else None
         unknown = [] if there is None else [name for name in self._own if (name,) not in there]
         return [
@@ -467,7 +467,7 @@ class DynamicConfig(Resource):
                 predict_recovery_time(self._context.inventory, Fault.POWER).worst_case_seconds, some=names
             ):
                 facts = runtime.refresh_facts(dict.fromkeys(names, (self._node,)))
-                if any(_is_primary(facts, self._node, name) for name in names):
+                if any(is_primary(facts, self._node, name) for name in names):
                     break
             patch_dynamic_config(runtime, primary_from_facts(facts, self._node, names), body)
 
@@ -505,7 +505,7 @@ class DynamicConfig(Resource):
         return bool(loaded != before and pending == status.pending_restart)
 
 
-def _is_primary(facts: Facts, node: NodeFact, host: str) -> bool:
+def is_primary(facts: Facts, node: NodeFact, host: str) -> bool:
     status = facts.get_or_none(node, host)
     return status is not None and status.is_primary
 
@@ -567,16 +567,14 @@ class PendingRestart(Resource):
 
     def _decreasing_limits(self, facts: Facts) -> list[str]:
         """Return the decreasing limits that force this node, if it is the primary, to restart in place."""
-        status = facts.get_or_none(self._node)
-        return (
-            sorted(self._leader.pending_limit_changes(facts).shrinks) if status and status.is_primary else []
-        )
+        if not is_primary(facts, self._node, facts.here):
+            return []
+        return sorted(self._leader.pending_limit_changes(facts).shrinks)
 
     def failure_hint(self, facts: Facts) -> str | None:
         """Explain a replica's remaining pending restart: `--host` may have excluded the primary."""
-        status = facts.get_or_none(self._node)
         names = ", ".join(sorted(self._leader.pending_limit_changes(facts).shrinks))
-        if not names or (status and status.is_primary):
+        if not names or is_primary(facts, self._node, facts.here):
             return None
         return (
             f"a replica cannot lower {names} until the primary has been restarted: run again without --host"
@@ -584,14 +582,13 @@ class PendingRestart(Resource):
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Restart PostgreSQL through Patroni, unless a switchover has already restarted it."""
-        status = runtime.refresh_facts({runtime.place: [self._node]}).get_or_none(self._node)
+        status = runtime.read(self._node, runtime.place)
         if status is None or status.pending_restart:
             restart_postgresql(runtime)
 
 
 def restart_impact(facts: Facts, node: NodeFact) -> Impact:
-    status = facts.get_or_none(node)
-    return Impact.SWITCHOVER if status and status.is_primary else Impact.RESTART
+    return Impact.SWITCHOVER if is_primary(facts, node, facts.here) else Impact.RESTART
 
 
 # --- Maintenance mode ---

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 
 from kbpg.cluster.node_progress import NodeProgress
 from kbpg.common.errors import NotConverged
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import Change, Have, Resource, Runtime, State, Unknown, Want
-
-Sources = Sequence[tuple[str, Fact[object]]]
+from kbpg.steps.resources.files import Sources
 
 
 class Probe(Resource):

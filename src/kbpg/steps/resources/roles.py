@@ -56,7 +56,6 @@ class AuthQuery(PrimaryResource):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._context = context
         self._fact = auth_function_fact(context)
         self.facts = (self._fact,)
 
@@ -515,7 +514,6 @@ class PasswordKnown(Requirement, PrimaryResource):
         super().__init__(context)
         self.id = f"role password:{role}"
         self._name = role
-        self._context = context
         self._made_up = role_password_name(role) in context.credentials.generated
         self._roles = RolesFact(self._login)
         self.facts = (self._roles,)
@@ -538,18 +536,12 @@ class PasswordKnown(Requirement, PrimaryResource):
             lacks = f"the credentials file has no password for role {self._name}"
             return [
                 f"{lacks}, and without a primary kbpg cannot check whether the role already has one",
-                f"hint: {_password_hint_without_primary(self._name)}",
+                f"hint: add it to the credentials file as {role_password_name(self._name)}=…; or, if the role is "
+                "new, remove it from the inventory until the cluster has a primary again",
             ]
         if not (found and found["verifier"]):
             return []
         return [_unknown_password_message(self._name), f"hint: {_unknown_password_hint(self._name)}"]
-
-
-def _password_hint_without_primary(name: str) -> str:
-    return (
-        f"add it to the credentials file as {role_password_name(name)}=…; or, if the role is new, remove it from the "
-        "inventory until the cluster has a primary again"
-    )
 
 
 class Membership(PrimaryResource):

@@ -29,7 +29,7 @@ from kbpg.services.patroni import (
     is_receiving_wal,
 )
 from kbpg.steps.resources.parameter_recovery import StartupParameters, unapplied_parameters_fact
-from kbpg.steps.resources.patroni import DynamicConfig, PrimarySettings
+from kbpg.steps.resources.patroni import DynamicConfig, PrimarySettings, is_primary
 from kbpg.steps.resources.probe import Probe
 
 JOIN_DEADLINE = 180.0
@@ -73,7 +73,7 @@ class OneNodeAtATime:
             current = restarts and health.is_current_replica(place)
             return (
                 restarts,
-                self._is_primary(facts, place),
+                is_primary(facts, self._node, place),
                 streams,
                 current,
                 self._members.get(place, "replica-only"),
@@ -83,16 +83,12 @@ class OneNodeAtATime:
         self._joining = any(facts.get_or_none(self._node, place) is None for place in started)
         return [[place] for place in sorted(impacts, key=sort_key)]
 
-    def _is_primary(self, facts: Facts, host: str) -> bool:
-        status = facts.get_or_none(self._node, host)
-        return bool(status and status.is_primary)
-
     def before_change(self, runtime: Runtime, impact: Impact) -> None:
         """Before a restart, require that all other nodes are healthy, and switch over. Raises `NotConverged`."""
         if impact < Impact.RESTART:
             return
         fact = unapplied_parameters_fact(self._context)
-        rows = runtime.refresh_facts({runtime.place: (fact,)}).get_or_none(fact) or ()
+        rows = runtime.read(fact, runtime.place) or ()
         # A rollback is for all nodes, so it must not spread a replica's own values
         own = node_parameters(self._context.inventory, runtime.place)
         self._unapplied = [row for row in rows if row[0] not in own]
@@ -102,7 +98,7 @@ class OneNodeAtATime:
         self._require_safe_restart(runtime)
         self._verify_promises(runtime)
         self._joining = False
-        if self._is_primary(runtime.facts, runtime.place):
+        if is_primary(runtime.facts, self._node, runtime.place):
             self._prepare_primary_restart(runtime)
         elif not is_receiving_wal(runtime.facts, self._node, runtime.place):
             await_rewind(runtime, runtime.place)
@@ -165,7 +161,7 @@ class OneNodeAtATime:
         """Restart the nodes that did start with parameters that have been rolled back."""
         order = RestartOrder(self._context, self._manner)
         facts = runtime.refresh_facts(order._facts_by_db_host())
-        names = [name for name in self._context.db_names if name not in self._context.db_names_outside_limit]
+        names = self._context.db_names_within_limit
         for (place,) in order.plan_batches(dict.fromkeys(names, Impact.RESTART), facts):
             if facts.get(self._node, place).pending_restart:
                 there = runtime.for_place(place)
@@ -177,7 +173,6 @@ class OneNodeAtATime:
         """Raises `NotConverged` on timeout and, with `fail_early`, `StartFailed` if this node does not start."""
         # Replay lag and full disks are left to the next restart's check, which knows whether they matter
         ask = replace(self._ask, postgres=None, member_disk=None)
-        problems = list[str]()
         skipped = (self._ask.postgres, self._ask.member_disk)
         wanted = dict.fromkeys(self._context.db_names, tuple(f for f in self.facts if f not in skipped))
         for _ in poll_while_advancing(runtime, self._context.db_names, REJOIN_TIMEOUT):
@@ -272,7 +267,7 @@ class RestartOrder(OneNodeAtATime):
         """Return the hosts one by one; a host may appear twice."""
         order = super().plan_batches(impacts, facts)
         shift = self._leader.pending_limit_changes(facts)
-        leader = [wave for wave in order if self._is_primary(facts, wave[0])]
+        leader = [wave for wave in order if is_primary(facts, self._node, wave[0])]
         if not shift.shrinks or not leader:
             return order
         replicas = [wave for wave in order if wave not in leader]

@@ -248,13 +248,11 @@ COMMON_SYSCTLS = (
     KernelSetting("net.ipv4.tcp_syn_retries", 3),
     KernelSetting("fs.file-max", 1_000_000, at_least=True),
 )
-"""Settings for every host."""
 DB_HOST_SYSCTLS = (
     # Anonymous memory is swapped only to avoid running out: a swapped-out shared_buffers is worse than no cache.
     KernelSetting("vm.swappiness", 1),
     *COMMON_SYSCTLS,
 )
-"""Settings for db hosts."""
 
 
 @dataclass(frozen=True)

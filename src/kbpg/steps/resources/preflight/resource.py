@@ -116,9 +116,7 @@ class Preflight(Requirement):
 
     def _run_checks(self, facts: Facts) -> dict[str, PreflightProblem | None]:
         subject = self._build_subject(facts)
-        try:
-            subject.get_fact(SystemFact())
-        except NotKnown as silence:
+        if silence := facts.get_error(SystemFact(), self._host.name):
             # Report an unresponsive host once, not once per check.
             return {"host": PreflightProblem(f"could not be checked: {silence.reason}", "see `kbpg status`")}
         return {name: _run_check(check, subject) for name, check in self._checks.items()}
