@@ -22,6 +22,7 @@ def document(*drills: Document, **more: Any) -> Document:
         "seconds": sum(each["seconds"] for each in drills) + 4.2,
         "passed": all(each["passed"] for each in drills),
         "seed": None,
+        "ports": {"pooled": 6432, "direct": 5432, "reads": 5433},
         "workload": {"pooled": 16, "direct": 4, "reads": 4, "row_pause_ms": 5},
         "drills": list(drills),
         **more,

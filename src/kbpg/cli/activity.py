@@ -12,7 +12,6 @@ from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
-from kbpg.common.errors import Exit
 from kbpg.common.meter import format_duration
 from kbpg.common.text import escape_unprintable
 from kbpg.engine.needs import READ_REACHABLE_HOSTS
@@ -26,7 +25,6 @@ from kbpg.health.activity import (
 app = command_group()
 
 DEFAULT_ROW_LIMIT = 20
-"""Maximum number of sessions shown."""
 MAX_STATEMENT_LENGTH = 60
 """Characters of a statement that are shown without -v."""
 
@@ -39,11 +37,8 @@ def top(ctx: typer.Context) -> None:
     with Console.from_options(options) as console:
         with open_session_with_spinner(options, console, "top", READ_REACHABLE_HOSTS) as session:
             found = list_active_sessions(runtime_for_session(session, console))
-        if options.json:
-            console.print_json({"sessions": [asdict(each) for each in found]})
-        else:
-            console.print_result(_format_sessions(found, whole=bool(options.verbose)))
-    raise typer.Exit(int(Exit.OK))
+        document = {"sessions": [asdict(each) for each in found]}
+        console.report(document, _format_sessions(found, whole=bool(options.verbose)))
 
 
 def _format_sessions(found: Sequence[ActiveSession], *, whole: bool) -> list[Line]:

@@ -142,8 +142,6 @@ class _LazyCommands(Mapping[str, Any]):
 
 
 class _RootGroup(typer.core.TyperGroup):
-    """The top-level `kbpg` command."""
-
     sections: HelpSections
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:

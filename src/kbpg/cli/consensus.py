@@ -113,7 +113,7 @@ def rebuild(
     primary: power it off first, or you risk split brain.
     """
     ctx.obj.ignore_unfinished = ignore_unfinished
-    raise typer.Exit(rebuild_store(ctx.obj, tuple(without or ())))
+    rebuild_store(ctx.obj, tuple(without or ()))
 
 
 # --- Implementation ---
@@ -123,8 +123,8 @@ CONFIRMATION_WORD = "rebuild"
 """The word to type. A plain y is not enough, because PostgreSQL is stopped on all nodes."""
 
 
-def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
-    """Show the current state and the plan, ask for confirmation, rebuild, and return the exit code."""
+def rebuild_store(options: Options, without: tuple[str, ...]) -> None:
+    """Show the current state and the plan, ask for confirmation, and rebuild."""
     inventory = load(options.inventory_path)
     for name in without:
         inventory.require_db_host(inventory.host(name).name)
@@ -134,7 +134,8 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
             record = find_record(runtime.context, Facts(session.known, CLUSTER))
             if record.leaving:
                 migration = MigrationRebuild(runtime, record, record.leaving, without)
-                return _rebuild_new_store(options, console, migration, without)
+                _rebuild_new_store(options, console, migration, without)
+                return
             recovery = plan_recovery(runtime, lambda hooks: hooks.for_store_rebuild)
             if recovery.loss:
                 problem = "the upgrade cannot continue: only one of its two versions has a reachable db host"
@@ -142,7 +143,8 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
             runtime = recovery.runtime
             work = store_operations(runtime).plan_rebuild(without)
             if isinstance(work, RebuildPlan):
-                return _rebuild_empty(options, console, recovery, work, without)
+                _rebuild_empty(options, console, recovery, work, without)
+                return
             before = work.read_state()
             console.stop_spinner()
             console.log(format_rebuild_plan(before))
@@ -159,12 +161,11 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
         console.report({"leader": leader, **found.to_json()}, [done, Line(), *format_members(found)])
         if not options.json:
             console.log(_format_cleanup_hints(session, without))
-    return int(Exit.OK)
 
 
 def _rebuild_empty(
     options: Options, console: Console, recovery: Recovery, plan: RebuildPlan, without: tuple[str, ...]
-) -> int:
+) -> None:
     runtime = recovery.runtime
     console.stop_spinner()
     lines = [*format_members(consensus_members.read_consensus(runtime)), Line()]
@@ -188,12 +189,11 @@ def _rebuild_empty(
         result = Line(f"there is no primary until {plan.primary} is started: {command}", Style.WARNING)
     document = {"leader": plan.primary if promoted else None, **found.to_json()}
     console.report(document, [*format_members(found), result])
-    return int(Exit.OK)
 
 
 def _rebuild_new_store(
     options: Options, console: Console, work: MigrationRebuild, without: tuple[str, ...]
-) -> int:
+) -> None:
     work.check()
     console.stop_spinner()
     store = work.new.context.inventory.consensus
@@ -207,7 +207,6 @@ def _rebuild_new_store(
     done = Line(f"{leader} is the primary, and the migration to {store} has finished", Style.GOOD)
     cleanup = Line(f"to remove the old store: {_apply_command(work.new, without)}", Style.HINT)
     console.report({"leader": leader, **found.to_json()}, [*format_members(found), done, cleanup])
-    return int(Exit.OK)
 
 
 def _finish_recovery(recovery: Recovery) -> None:

@@ -15,12 +15,12 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TextIO
+from typing import TYPE_CHECKING, Any, TextIO
 
 import typer
 
@@ -153,8 +153,6 @@ class Style(StrEnum):
 
 @dataclass(frozen=True)
 class Line:
-    """One line of text with its style."""
-
     text: str = ""
     style: Style = Style.PLAIN
 
@@ -341,14 +339,8 @@ def require_confirmation(
 # --- Live screen ---
 
 
-class Draw(Protocol):
-    """Replaces the previously drawn lines."""
-
-    def __call__(self, lines: Iterable[Line]) -> None: ...
-
-
 @contextmanager
-def live_screen(*, color: bool) -> Iterator[Draw]:
+def live_screen(*, color: bool) -> Iterator[Callable[[Iterable[Line]], None]]:
     """Redraw the area below the cursor on standard output, which must be a terminal. The last frame stays.
 
     Output that is wider or taller than the terminal is cropped.

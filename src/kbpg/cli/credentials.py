@@ -356,7 +356,7 @@ def rotate_passwords(options: Options, words: Sequence[str], *, resume: bool, cu
         _require_part_of_interrupted_rotation(begun, names)
     with open_all_sites(options) as sites, ExitStack() as stack:
         _require_sites_for_rotation(sites, {*begun, *names})
-        sessions = {}
+        sessions = []
         for target in sites.available():
             opening = open_session_with_spinner(
                 target.options,
@@ -365,8 +365,8 @@ def rotate_passwords(options: Options, words: Sequence[str], *, resume: bool, cu
                 RESUME_ROTATION_NEEDS if resume else ROTATE_NEEDS,
                 preparation=ExplainUnreachable(ROTATION_NEEDS_ALL_HOSTS),
             )
-            sessions[target.name] = stack.enter_context(opening)
-        return _RotationRunner(sites, list(sessions.values())).rotate_and_report(names, cut=cut)
+            sessions.append(stack.enter_context(opening))
+        return _RotationRunner(sites, sessions).rotate_and_report(names, cut=cut)
 
 
 def _require_sites_for_rotation(sites: AllSites, names: Collection[str]) -> None:

@@ -120,10 +120,7 @@ def show_diagnosis(options: Options) -> int:
         with open_session_and_diagnose(options, console, "diagnose", observer) as (session, found):
             diagnosis = found.filter_by_hosts(options.limit) if options.limit else found
         kbpg = found.snapshot.kbpg_command if found.snapshot else "kbpg"
-        if options.json:
-            console.print_json(diagnosis_to_json(diagnosis, session.unreachable))
-        else:
-            console.print_result(format_diagnosis(diagnosis, kbpg))
+        console.report(diagnosis_to_json(diagnosis, session.unreachable), format_diagnosis(diagnosis, kbpg))
     return int(diagnosis.exit_code)
 
 
@@ -248,20 +245,10 @@ def repair_findings(options: Options) -> int:
             guide = ConsoleRepairPrompter(console, options, terminal=terminal)
             diagnosis, attempts = _create_repair_loop(session, options, progress, guide).run()
         kbpg = diagnosis.snapshot.kbpg_command if diagnosis.snapshot else "kbpg"
-        if options.json:
-            console.print_json(
-                {
-                    **diagnosis_to_json(diagnosis, session.unreachable),
-                    "repairs": [attempt.to_json() for attempt in attempts],
-                }
-            )
-        else:
-            console.print_result(
-                [
-                    *format_diagnosis(diagnosis, kbpg),
-                    *format_repair_summary(attempts, terminal or options.yes),
-                ]
-            )
+        document = diagnosis_to_json(diagnosis, session.unreachable)
+        document["repairs"] = [attempt.to_json() for attempt in attempts]
+        summary = format_repair_summary(attempts, terminal or options.yes)
+        console.report(document, [*format_diagnosis(diagnosis, kbpg), *summary])
     return int(diagnosis.exit_code)
 
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from statistics import median
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -16,6 +17,7 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
+from kbpg.cli.report.drill import group_runs_by_drill
 from kbpg.cli.report.files import DRILL_FILES, prepare_report_directory, write_report_files
 from kbpg.cli.session_setup import open_session_with_spinner
 from kbpg.cli.soak import DEFAULT_RESTORE_COUNT, SOAK_NEEDS, run_soak
@@ -168,7 +170,7 @@ def run_drills(
     inventory = load(options.inventory_path)
     drills = select_runnable_drills(order, inventory, confirmation, options.capabilities)
     if order.is_random and order.seed is None:
-        order = DrillRequest(order.names, order.times, order.minutes, random.randrange(1_000_000))  # noqa: S311
+        order = replace(order, seed=random.randrange(1_000_000))  # noqa: S311
     if directory is not None:
         prepare_report_directory(directory)
     crowd = ClientMix(pooled=clients)
@@ -273,17 +275,15 @@ COLUMNS = (
 
 def format_results_table(document: Document) -> list[Line]:
     """Return the results table: one row for each kind of drill, with the median and the worst of its runs."""
-    kinds: dict[str, list[dict[str, Any]]] = {}
-    for each in document["drills"]:
-        kinds.setdefault(each["name"], []).append(each)
     rows = [COLUMNS]
-    for name, runs in kinds.items():
+    for kind in group_runs_by_drill(document):
+        runs = kind.runs
         figures = [run["figures"] for run in runs]
         predicted = runs[0]["predicted"]
         whole = [f["redundant_after"] for f in figures if f["redundant_after"] is not None]
         rows.append(
             (
-                name,
+                kind.name,
                 str(len(runs)),
                 f"{median(f['pooled']['rto'] for f in figures):.2f} s",
                 f"{max(f['pooled']['rto'] for f in figures):.2f} s",

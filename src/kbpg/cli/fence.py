@@ -74,7 +74,6 @@ def _confirm(
             f"fencing {plan.primary} may lose acknowledged commits: {plan.loss}",
             hint="proceed with --accept-loss",
         )
-    console.stop_spinner()
     require_confirmation(options, console, f"kill PostgreSQL on {plan.primary}? its open transactions fail")
 
 

@@ -72,10 +72,12 @@ def update(
         console.log(format_package_changes(changes))
         require_confirmation(options, console, f"roll the new images out? {ROLLOUT_NOTICE}")
         _set_revision(options, revision)
-    applied = apply_and_print(
-        options, ApplyRequest(all_steps(options.capabilities)), ROLLOUT_NEEDS, doing="images update"
-    )
-    raise typer.Exit(applied.exit_code)
+    raise typer.Exit(_roll_out(options, "images update"))
+
+
+def _roll_out(options: Options, doing: str) -> int:
+    request = ApplyRequest(all_steps(options.capabilities))
+    return apply_and_print(options, request, ROLLOUT_NEEDS, doing=doing).exit_code
 
 
 def format_package_changes(changes: Sequence[PackageChange]) -> list[Line]:
@@ -103,10 +105,7 @@ def rollback(ctx: typer.Context) -> None:
         open_session_with_spinner(options, console, "images rollback", SET_REVISION_NEEDS) as session,
     ):
         _select_previous_images(options, console, session)
-    applied = apply_and_print(
-        options, ApplyRequest(all_steps(options.capabilities)), ROLLOUT_NEEDS, doing="images rollback"
-    )
-    raise typer.Exit(applied.exit_code)
+    raise typer.Exit(_roll_out(options, "images rollback"))
 
 
 def _select_previous_images(options: Options, console: Console, session: Session) -> None:
@@ -145,7 +144,7 @@ def save(ctx: typer.Context, file: File) -> None:
     ):
         options.journals.append(journal)
         console.show_spinner(f"saving the images to {file}")
-        architecture = image_bundle.save(context, LocalHost(journal), file, lambda t: console.log([Line(t)]))
+        architecture = image_bundle.save(context, LocalHost(journal), file, console.log_line)
         size = file.stat().st_size
         document = {"file": str(file), "architecture": architecture, "bytes": size}
         console.report(
@@ -163,7 +162,6 @@ def load(ctx: typer.Context, file: File) -> None:
         open_session_with_spinner(options, console, "images load", LOAD_NEEDS) as session,
     ):
         loaded = image_bundle.load(runtime_for_session(session, console), file)
-        console.stop_spinner()
         text = f"loaded the images on {', '.join(loaded)}" if loaded else "all hosts have the images already"
         document = {"loaded": loaded}
         console.report(document, [Line(text, Style.GOOD), Line("next: kbpg apply-all", Style.HINT)])

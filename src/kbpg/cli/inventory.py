@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -42,8 +43,6 @@ def check(ctx: typer.Context) -> None:
 @declares(NO_SESSION)
 def schema() -> None:
     """Print the JSON Schema of the inventory, for editors."""
-    import json
-
     from kbpg.inventory.reference import json_schema
 
     typer.echo(json.dumps(json_schema(), indent=2, ensure_ascii=False))
@@ -94,8 +93,6 @@ def pull(
 
 def print_inventory_summary(inventory: Inventory, how: str, *, as_json: bool) -> None:
     """Print the cluster's name and host counts; `how` is the file's status, such as "ok" or "written"."""
-    import json
-
     if as_json:
         names = {kind: [host.name for host in getattr(inventory, kind)] for kind in ("db", "proxies")}
         document = {"path": str(inventory.path), "cluster": inventory.cluster.name, **names}

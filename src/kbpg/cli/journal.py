@@ -13,7 +13,7 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group, split_host_names
 from kbpg.cli.output import format_count, format_table
-from kbpg.common.errors import Exit, KbpgError, UsageError
+from kbpg.common.errors import KbpgError, UsageError
 from kbpg.engine import journal
 from kbpg.engine.journal import JournalEntry, RunRecord, matching_runs
 from kbpg.engine.needs import NO_SESSION
@@ -29,28 +29,25 @@ MAX_HOSTS_LISTED = 3
 """Maximum number of hosts listed by name; above that, only their number is shown."""
 
 
-def show_runs(options: Options, *, last: int, hosts: Collection[str], changes: bool) -> int:
-    """List the `last` runs that used `hosts` (empty: any); with `changes`, skip read-only runs. Return 0."""
+def show_runs(options: Options, *, last: int, hosts: Collection[str], changes: bool) -> None:
+    """List the `last` runs that used `hosts` (empty: any); with `changes`, skip read-only runs."""
     with Console.from_options(options) as console:
         names = _journal_file_names(options)
         found = []
         for record in _read_run_records(console, options, names):
             kept = record.filter_entries(hosts, acts=changes)
             if kept.entries or not (hosts or changes):
-                found.append((record, kept))
+                found.append(record.filter_entries(hosts))
             if len(found) == last:
                 break
         if options.json:
-            listed = [_run_to_json(record.filter_entries(hosts)) for record, _ in found]
+            listed = [_run_to_json(record) for record in found]
             console.print_json({"directory": str(options.journal_directory), "runs": listed})
         elif found:
-            console.print_result(
-                _format_run_list([record.filter_entries(hosts) for record, _ in found], names)
-            )
+            console.print_result(_format_run_list(found, names))
         else:
             missing = "no matching runs" if names else "nothing has run yet: no journal"
             console.log_line(f"{missing} in {options.journal_directory}")
-    return int(Exit.OK)
 
 
 def _journal_file_names(options: Options) -> list[str]:
@@ -252,7 +249,7 @@ def list_runs(
         return
 
     hosts = frozenset((*split_host_names(host), *ctx.obj.limit))
-    raise typer.Exit(show_runs(ctx.obj, last=last, hosts=hosts, changes=changes))
+    show_runs(ctx.obj, last=last, hosts=hosts, changes=changes)
 
 
 @app.command()

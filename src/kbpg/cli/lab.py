@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import os
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
 
@@ -87,9 +90,6 @@ def down(directory: Directory = DEFAULT_DIRECTORY) -> None:
 @declares(NO_SESSION)
 def status(ctx: typer.Context, directory: Directory = DEFAULT_DIRECTORY) -> None:
     """Show which hosts are running, and which base images are stand-ins."""
-    import json
-    from dataclasses import asdict
-
     from kbpg.drills.lab import lab
 
     found = lab.status(directory)
@@ -120,14 +120,11 @@ def ssh(
     directory: Directory = DEFAULT_DIRECTORY,
 ) -> None:
     """Log in to a host as root, or run a command there."""
-    import os
-
     from kbpg.drills.lab import lab
-    from kbpg.drills.lab.lab import ssh_arguments
 
     found = lab.require_running_host(directory, host)
     try:
-        os.execvp("ssh", ssh_arguments(directory, found.address, command or []))  # noqa: S606
+        os.execvp("ssh", lab.ssh_arguments(directory, found.address, command or []))  # noqa: S606
     except FileNotFoundError as exc:
         raise KbpgError(
             "could not find the ssh command on this machine", hint="install an OpenSSH client"

@@ -170,8 +170,8 @@ def _require_proxies_reachable(session: Session, without: Sequence[str]) -> None
 # --- failover, pause and resume ---
 
 
-def set_maintenance_mode(options: Options, *, paused: bool) -> int:
-    """Turn Patroni's maintenance mode on or off, print which nodes confirm it and return the exit code."""
+def set_maintenance_mode(options: Options, *, paused: bool) -> None:
+    """Turn Patroni's maintenance mode on or off, and print which nodes confirm it."""
     needs = MAINTENANCE_NEEDS if paused else RESUME_NEEDS
     with Console.from_options(options) as console:
         with _connect_and_lock_db_hosts(options, console, "pause" if paused else "resume", needs) as runtime:
@@ -182,7 +182,6 @@ def set_maintenance_mode(options: Options, *, paused: bool) -> int:
                 )
             seen = patroni_pause.pause(runtime) if paused else patroni_pause.resume(runtime)
         console.report({**asdict(seen), "silent": list(seen.silent)}, _format_maintenance_mode(seen))
-    return int(Exit.OK)
 
 
 def _format_maintenance_mode(seen: patroni_pause.PauseObservation) -> list[Line]:
@@ -199,8 +198,8 @@ def _format_maintenance_mode(seen: patroni_pause.PauseObservation) -> list[Line]
     return lines
 
 
-def run_failover(options: Options, to: str, *, accept_loss: bool) -> int:
-    """Show what would be lost, promote `to` if the user agreed, and return the exit code."""
+def run_failover(options: Options, to: str, *, accept_loss: bool) -> None:
+    """Show what would be lost, and promote `to` if the user agreed."""
     inventory = load(options.inventory_path)
     inventory.require_db_host(inventory.host(to).name)
     inventory.topology.require_promotable(to)
@@ -219,11 +218,10 @@ def run_failover(options: Options, to: str, *, accept_loss: bool) -> int:
             console.show_spinner(f"failover to {to}")
             timeline = fail_over(runtime, seen, accept_loss=accept_loss)
         console.report(_failover_result_to_json(seen, timeline), _format_failover_result(seen, timeline))
-    return int(Exit.OK)
 
 
-def resolve_split_brain(options: Options, to: str) -> int:
-    """Show how the primaries differ, keep only `to` after confirmation, and return the exit code."""
+def resolve_split_brain(options: Options, to: str) -> None:
+    """Show how the primaries differ, and keep only `to` after confirmation."""
     load(options.inventory_path).require_db_host(to)
     with Console.from_options(options) as console:
         with _connect_and_lock_db_hosts(options, console, "failover", FAILOVER_NEEDS) as runtime:
@@ -240,7 +238,6 @@ def resolve_split_brain(options: Options, to: str) -> int:
         places = [Line(f"{name}: its former data is in {', '.join(paths)}") for name, paths in kept.items()]
         document = {"leader": to, "kept": kept}
         console.report(document, [Line(f"{to} is the only primary", Style.GOOD), *places])
-    return int(Exit.OK)
 
 
 def format_wal_positions(seen: FailoverState) -> list[Line]:
@@ -333,7 +330,7 @@ def failover(
             hint="name the db host to promote; if the primary hangs, use kbpg failover fence",
         )
     ctx.obj.ignore_unfinished = ignore_unfinished
-    raise typer.Exit(run_failover(ctx.obj, to, accept_loss=accept_loss))
+    run_failover(ctx.obj, to, accept_loss=accept_loss)
 
 
 @failover_app.command("fence")
@@ -365,7 +362,7 @@ def demote_others(
     The data of the other primaries is set aside, and they are cloned again.
     """
     ctx.obj.ignore_unfinished = ignore_unfinished
-    raise typer.Exit(resolve_split_brain(ctx.obj, to))
+    resolve_split_brain(ctx.obj, to)
 
 
 @app.command("pause")
@@ -376,7 +373,7 @@ def pause(ctx: typer.Context) -> None:
     Until kbpg resume, no replica is promoted if the primary fails, and apply-all refuses to run.
     """
 
-    raise typer.Exit(set_maintenance_mode(ctx.obj, paused=True))
+    set_maintenance_mode(ctx.obj, paused=True)
 
 
 @app.command("resume")
@@ -384,7 +381,7 @@ def pause(ctx: typer.Context) -> None:
 def resume(ctx: typer.Context) -> None:
     """Enable automatic failover again."""
 
-    raise typer.Exit(set_maintenance_mode(ctx.obj, paused=False))
+    set_maintenance_mode(ctx.obj, paused=False)
 
 
 WithoutProxyOption = Annotated[

@@ -263,7 +263,7 @@ def redact_arguments(arguments: Sequence[str]) -> tuple[str, ...]:
 def secrets_in_assignments(assignments: Sequence[str]) -> list[Secret]:
     """Return the values in `KEY=VALUE` arguments that `redact_arguments` hides, to mask them in other text too.
 
-    Values that cannot be secrets despite their names, such as numbers, are omitted (see `to_be_masked`).
+    Values that cannot be secrets despite their names, such as numbers, are omitted.
     """
     pairs = (word.partition("=")[::2] for word in assignments)
     return [

@@ -398,7 +398,6 @@ def outcomes_to_json(found: Iterable[ResourceOutcome]) -> list[dict[str, Any]]:
 
 
 MAX_COMMAND_LENGTH = 160
-"""Maximum number of characters shown of a command."""
 
 
 class StepPrinter:

@@ -78,11 +78,6 @@ def open_records(options: Options, console: Console, doing: str) -> Iterator[tup
         yield session, session.records
 
 
-def _read_records(options: Options, console: Console, doing: str) -> Records:
-    with open_records(options, console, doing) as (_, records):
-        return records
-
-
 def find_revision(records: Records, number: int | None) -> Revision:
     """Its settings are taken from its text, which is what `pull` writes."""
     revisions = records.record.revisions
@@ -120,7 +115,8 @@ def _changes_to_json(old: Settings, new: Settings) -> list[dict[str, str | None]
 
 def show_history(options: Options) -> None:
     with Console.from_options(options) as console:
-        revisions = _read_records(options, console, "inventory history").record.revisions
+        with open_records(options, console, "inventory history") as (_, records):
+            revisions = records.record.revisions
         entries, lines = [], []
         for before, each in zip([*revisions[:1], *revisions], revisions, strict=False):
             entries.append(
@@ -141,8 +137,8 @@ def show_history(options: Options) -> None:
 
 def show_diff(options: Options, number: int | None) -> int:
     with Console.from_options(options) as console:
-        records = _read_records(options, console, "inventory diff")
-        revision = find_revision(records, number)
+        with open_records(options, console, "inventory diff") as (_, records):
+            revision = find_revision(records, number)
         local = records.snapshot.settings
         lines = format_changes(revision.settings, local)
         if options.json:

@@ -93,8 +93,6 @@ def replace_ca(options: Options, *, finish: bool) -> None:
             f"kbpg does not manage the certificates in {inventory.user_certificates_path}",
             hint="docs/tls.md shows how to replace your own CA",
         )
-    if options.limit:
-        raise UsageError("the CA cannot be replaced with --host", hint="all hosts must trust each other")
     with open_all_sites(options) as sites, ExitStack() as stack:
         replacement = _lock_sites(sites, stack)
         in_use = replacement.run(finish=finish)

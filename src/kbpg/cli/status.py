@@ -42,7 +42,6 @@ WATCH_SECONDS = 2
 
 
 DEFAULT_SERVE_PORT = 8480
-"""The default port of `status --serve`."""
 _OPTIONAL_VALUE_DEFAULTS = {"--watch": WATCH_SECONDS, "--serve": DEFAULT_SERVE_PORT}
 
 

@@ -80,10 +80,7 @@ def run_acceptance_tests(options: Options, directory: Path | None) -> int:
         )
         document = build_report(found, drills)
         written = write_report_files(directory, document) if directory is not None else []
-        if options.json:
-            console.print_json(document)
-        else:
-            console.print_result(format_results(document, written))
+        console.report(document, format_results(document, written))
     return int(found.exit_code)
 
 

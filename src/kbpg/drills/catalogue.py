@@ -63,7 +63,6 @@ def run_planned_switchover(ground: DrillCluster, target: str) -> None:
 
 
 def run_rolling_restart(ground: DrillCluster, target: str) -> None:
-    """Restart PostgreSQL on one node at a time, the primary last."""
     restart_nodes(ground.runtime, ground.context.db_names)
 
 

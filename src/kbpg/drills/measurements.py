@@ -342,7 +342,7 @@ def summarize_runs_by_drill(done: Iterable[DrillResult]) -> list[DrillMeasuremen
                 name,
                 round(max(client_downtime(each, AccessPath.POOLED).seconds for each in runs), 2),
                 sum(each.tally.lost for each in runs if each.tally),
-                max(each.started for each in runs).isoformat(timespec="seconds").replace("+00:00", "Z"),
+                _format_iso_time(max(each.started for each in runs)),
                 len(runs),
             )
         )

@@ -206,23 +206,22 @@ HEALTHY_TIMEOUT = 120.0
 WAIT_INTERVAL = 0.25
 
 
-def wait_until_healthy(
-    ground: DrillCluster, observer: Observer | None = None, seconds: float = HEALTHY_TIMEOUT
-) -> str:
+def wait_until_healthy(ground: DrillCluster, observer: Observer | None = None) -> str:
     """Wait until all replicas stream, all members are connected and every proxy serves; return the primary.
 
-    Raises `NotConverged` with the remaining problem after `seconds` without progress.
+    Raises `NotConverged` with the remaining problem after `HEALTHY_TIMEOUT` without progress.
     """
     if observer is None:
         with Observer(ground.context, ground.links, time.monotonic) as own:
-            return wait_until_healthy(ground, own, seconds)
-    progress = NodeProgress(ground.runtime, ground.context.db_names, seconds)
-    for _ in Poll(seconds, WAIT_INTERVAL, over=progress.has_stalled):
+            return wait_until_healthy(ground, own)
+    progress = NodeProgress(ground.runtime, ground.context.db_names, HEALTHY_TIMEOUT)
+    for _ in Poll(HEALTHY_TIMEOUT, WAIT_INTERVAL, over=progress.has_stalled):
         missing = observer.replication_problem() or routing_problem(ground) or consensus_problem(ground)
         if not missing:
             return observer.current_primary
     raise NotConverged(
-        f"timed out after {seconds:g} s waiting for a healthy cluster: {missing}", hint="kbpg diagnose"
+        f"timed out after {HEALTHY_TIMEOUT:g} s waiting for a healthy cluster: {missing}",
+        hint="kbpg diagnose",
     )
 
 

@@ -396,7 +396,7 @@ class Workload:
         return client
 
     def wait_for_clients_to_succeed(self, since: float, deadline: float) -> None:
-        """Wait until every client except those of `Access.INSIDE` has succeeded after `since`.
+        """Wait until every client except those of `AccessPath.INSIDE` has succeeded after `since`.
 
         Raises `NotConverged` if `deadline` passes first. Both times are on the drill's clock.
         """

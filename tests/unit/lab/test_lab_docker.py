@@ -12,7 +12,7 @@ from kbpg.common.errors import Refused
 from kbpg.drills.lab.docker import (
     DockerError,
     assign_host_addresses,
-    build_arguments,
+    build_image,
     capability_arguments,
     docker,
     inspect,
@@ -54,8 +54,11 @@ def test_cgroups_are_mounted_only_for_v1(version: str, mounted: bool) -> None:
     assert ("--volume=/sys/fs/cgroup:/sys/fs/cgroup:rw" in capability_arguments(version)) is mounted
 
 
-def test_build_removes_containers_and_passes_its_arguments() -> None:
-    assert build_arguments(Path("c"), Path("c/D"), "tag", {"A": "1"}, {"l": "x"}, "host") == [
+def test_build_removes_containers_and_passes_its_arguments(monkeypatch: pytest.MonkeyPatch) -> None:
+    given: list[str] = []
+    monkeypatch.setattr("kbpg.drills.lab.docker.docker", lambda *words, **_: given.extend(words))
+    build_image(Path("c"), Path("c/D"), "tag", args={"A": "1"}, labels={"l": "x"}, network="host")
+    assert given == [
         "build", "--quiet", "--force-rm", "--tag", "tag", "--file", "c/D",
         "--network", "host", "--build-arg", "A=1", "--label", "l=x", "c",
     ]  # fmt: skip

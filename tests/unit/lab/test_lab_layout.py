@@ -15,7 +15,6 @@ from kbpg.drills.lab.docker import (
     choose_subnet,
     lab_id,
     parse_subnet,
-    sort_addresses,
 )
 
 SUBNET = IPv4Network("172.29.77.0/24")
@@ -91,11 +90,3 @@ def test_lab_id_is_derived_from_the_absolute_directory(
     monkeypatch.chdir(tmp_path)
     assert lab_id(Path(".lab")) == lab_id(tmp_path / ".lab")
     assert lab_id(tmp_path / ".lab") != lab_id(tmp_path / "other")
-
-
-def test_addresses_are_sorted_by_number() -> None:
-    assert sort_addresses(["172.29.77.120", "172.29.77.12", "172.29.77.11"]) == [
-        "172.29.77.11",
-        "172.29.77.12",
-        "172.29.77.120",
-    ]

@@ -98,8 +98,8 @@ def test_every_format_lists_every_drill_with_its_problems_and_events() -> None:
         assert "6432" in text
 
 
-def test_configured_ports_replace_the_defaults() -> None:
-    own = document(crash(), ports={"pooled": 7432})
+def test_the_configured_ports_are_shown() -> None:
+    own = document(crash(), ports={"pooled": 7432, "direct": 5432, "reads": 5433})
     for text in (render_html(own), render_markdown(own)):
         assert "7432" in text
         assert "5432" in text
@@ -188,11 +188,10 @@ def absent(value: Any, key: str) -> Any:
             "failed",
             "latency_ms",
             "worst_ms",
-            "direct",
         ),
         *("lost", "duplicated", "unknown_kept", "unknown_gone", "timelines", "redundant_after", "fault_at"),
         *("predicted", "low", "high", "formula", "difference", "goal", "met", "series", "target", "seed"),
-        *("bin", "begin", "workload", "row_pause_ms", "pooled", "reads", "figures"),
+        *("bin", "begin", "workload", "row_pause_ms"),
     ],
 )
 def test_any_measurement_may_be_missing(key: str) -> None:

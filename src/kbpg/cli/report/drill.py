@@ -43,8 +43,6 @@ class MedianAndWorst:
 
 @dataclass(frozen=True)
 class DrillRuns:
-    """A drill and all its runs."""
-
     name: str
     title: str
     summary: str
@@ -105,27 +103,10 @@ class DrillRuns:
         return f"{text} ✗{f' {met} of {len(judged)}' if len(judged) > 1 else ''}", "bad"
 
 
-def fill_missing_measurements(document: Document) -> Document:
-    """Return the document with every missing measurement set to None."""
-    return {
-        **document,
-        "drills": [
-            {**drill, "figures": _fill_run_measurements(drill["figures"])} for drill in document["drills"]
-        ],
-    }
-
-
-def _fill_run_measurements(found: Document | None) -> Document:
-    counted = ("lost", "duplicated", "unknown_kept", "unknown_gone", "timelines", "redundant_after")
-    of_path = dict.fromkeys(("rto", "errors", "acknowledged", "refused", "unknown"))
-    figures = {**dict.fromkeys((*counted, *CONNECTION_PATHS)), **(found or {})}
-    return {**figures, **{path: {**of_path, **(figures[path] or {})} for path in CONNECTION_PATHS}}
-
-
 def group_runs_by_drill(document: Document) -> tuple[DrillRuns, ...]:
     """Group the runs by drill, in order of first run."""
     found: dict[str, list[Document]] = {}
-    for drill in fill_missing_measurements(document)["drills"]:
+    for drill in document["drills"]:
         found.setdefault(drill["name"], []).append(drill)
     return tuple(
         DrillRuns(name, runs[0]["title"], runs[0]["summary"], tuple(runs)) for name, runs in found.items()
@@ -133,7 +114,7 @@ def group_runs_by_drill(document: Document) -> tuple[DrillRuns, ...]:
 
 
 def summarize_drills(document: Document) -> str:
-    drills = fill_missing_measurements(document)["drills"]
+    drills = document["drills"]
     if not drills:
         return "no drill was run"
     failed = sum(not drill["passed"] for drill in drills)
@@ -174,8 +155,6 @@ def _median_and_worst(values: Iterable[float | None]) -> MedianAndWorst:
 # --- HTML and Markdown, rendered from the document described in docs/json.md ---
 
 
-DEFAULT_PORTS = {"pooled": 6432, "direct": 5432, "reads": 5433}
-"""Defaults for a document without `ports`."""
 FILTERS = (
     cell,
     errors,
@@ -200,7 +179,6 @@ def render_markdown(document: Document) -> str:
 
 
 def _template_variables(document: Document) -> dict[str, Any]:
-    document = fill_missing_measurements(document)
     drills = document["drills"]
     return {
         "report": document,
@@ -208,16 +186,15 @@ def _template_variables(document: Document) -> dict[str, Any]:
         "good": bool(document["passed"] and drills),
         "kinds": group_runs_by_drill(document),
         "failed": sum(not drill["passed"] for drill in drills),
-        "ports": {**DEFAULT_PORTS, **(document.get("ports") or {})},
+        "ports": document["ports"],
         "sessions": describe_clients(document),
         "written": sum_ignoring_none(
-            drill["figures"][path]["acknowledged"] for drill in drills for path in ("pooled", "direct")
+            drill["figures"][path]["acknowledged"] for drill in drills for path in WRITE_PATHS
         ),
     }
 
 
 def describe_clients(document: Document) -> str:
-    """Describe the drill's clients in one sentence."""
     load = document["workload"] or {}
     said = (("pooled", "writing through PgBouncer"), ("direct", "writing directly"), ("reads", "reading"))
     parts = [f"{load[key]} {what}" for key, what in said if load.get(key)]

@@ -23,7 +23,6 @@ LABEL_CHAR_WIDTH = 6.9
 LABEL_GAP = 4
 """Gap between a line and its label."""
 MAX_LABEL_ROWS = 6
-"""Maximum rows of labels above a chart."""
 MAX_LABELS = 7
 """Default maximum of labels per chart; further events get only a line."""
 MAX_PLACEMENT_ATTEMPTS = 1_500
@@ -246,8 +245,6 @@ class TimeAxis:
 
 @dataclass
 class Panel:
-    """One panel of the chart: its position and contents."""
-
     axis: TimeAxis
     top: float
     height: float
@@ -394,7 +391,6 @@ def format_wait(seconds: float | None) -> str:
 
 
 def number(value: int | None) -> str:
-    """Format a number with thousands separators."""
     return NO_VALUE if value is None else f"{value:,}"
 
 
@@ -545,7 +541,6 @@ def _draw_text_beside_span(panel: Panel, text: str, begin: float, end: float) ->
 LABEL_ROW_HEIGHT, PANEL_GAP, TEXT_LINE_HEIGHT = 15, 8, 13
 """Height of a row of labels, of the gap between panels, and of a line of text."""
 MAIN_PANEL_HEIGHT, LATENCY_PANEL_HEIGHT, SMALL_PANEL_HEIGHT = 92, 42, 24
-"""Heights of the panels."""
 TOP_MARGIN, RIGHT_MARGIN = 4, 6
 """Margins above the first row of labels and right of the panels."""
 CONNECTION_PATH_TITLES = {"pooled": "Writes, pooled", "direct": "Writes, direct", "reads": "Reads"}

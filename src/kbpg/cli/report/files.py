@@ -17,7 +17,7 @@ from kbpg.cli.report.acceptance import (
 )
 from kbpg.cli.report.drill import render_html as drill_html
 from kbpg.cli.report.drill import render_markdown as drill_markdown
-from kbpg.common.errors import KbpgError, UsageError
+from kbpg.common.errors import KbpgError, UsageError, describe_os_error
 
 FILE_MODE = 0o644
 
@@ -49,7 +49,7 @@ def prepare_report_directory(directory: Path) -> None:
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise UsageError(f"{directory}: {(error.strerror or str(error)).lower()}") from error
+        raise UsageError(f"{directory}: {describe_os_error(error)}") from error
     if not os.access(directory, os.W_OK | os.X_OK):
         raise UsageError(f"{directory}: directory is not writable")
 
@@ -62,9 +62,7 @@ def write_report_files(
     try:
         return [_write_atomically(directory / name, text) for name, text in texts.items()]
     except OSError as error:
-        raise KbpgError(
-            f"could not write to {directory}: {(error.strerror or str(error)).lower()}"
-        ) from error
+        raise KbpgError(f"could not write to {directory}: {describe_os_error(error)}") from error
 
 
 def _write_atomically(path: Path, text: str) -> Path:

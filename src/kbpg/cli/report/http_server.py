@@ -12,7 +12,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 from kbpg.cli.report.status import page_scripts
-from kbpg.common.errors import KbpgError, UsageError
+from kbpg.common.errors import KbpgError, UsageError, describe_os_error
 
 LOOPBACK = "127.0.0.1"
 ALLOWED_HOST_NAMES = frozenset({LOOPBACK, "localhost"})
@@ -97,7 +97,7 @@ def serve_page(
         server = _Server((LOOPBACK, port), partial(_Handler, page, policy, token))
     except OSError as error:
         raise UsageError(
-            f"could not listen on port {port}: {(error.strerror or str(error)).lower()}",
+            f"could not listen on port {port}: {describe_os_error(error)}",
             hint="choose another port with --serve PORT",
         ) from error
     with server:

@@ -245,4 +245,4 @@ def _replication_arc(leader: HostCard, replica: HostCard, y: float) -> Connectio
     toward = 1 if replica.x > leader.x else -1
     x1, x2 = _card_centre_x(leader) + 14 * toward, _card_centre_x(replica) - 14 * toward
     path = f"M{x1:g} {y:g} C{x1:g} {y + depth:g} {x2:g} {y + depth:g} {x2:g} {y + 4:g}"
-    return ConnectionLine(path, "broken" if replica.kind == "down" else "replication")
+    return ConnectionLine(path, _line_css_class(replica, "replication"))

@@ -54,7 +54,7 @@ class CommandWatcher(Protocol):
 class UserInteraction:
     """Callbacks for interacting with the user.
 
-    `ask` confirms an unknown host key; without it, the key is rejected unless the options allow it. An `Asking` also
+    `ask` confirms an unknown host key; without it, the key is rejected unless the options allow it. A `Prompter` also
     prompts for the sudo password. `tell` receives warnings for the user, and `watcher` every command.
     """
 

@@ -80,9 +80,7 @@ def _uses_superseded_secret(
     return needs.access is Access.CONFIGURE or not are_nodes_trusted(context, facts)
 
 
-def _warn_about_local_files(
-    opening: OpeningSession, read_records: Callable[[Facts], Records], facts: Facts
-) -> None:
+def _warn_about_local_files(opening: OpeningSession, read_records: RecordsReader, facts: Facts) -> None:
     try:
         records = read_records(facts)
         records.warn(records.superseded, records.stale)
@@ -90,7 +88,7 @@ def _warn_about_local_files(
         opening.say(f"warning: {error.message}")
 
 
-def _warn_in_background(opening: OpeningSession, read_records: Callable[[Facts], Records]) -> Task[None]:
+def _warn_in_background(opening: OpeningSession, read_records: RecordsReader) -> Task[None]:
     """Read the db hosts' record alongside the command's own queries."""
     from kbpg.health.batch import query_hosts
 

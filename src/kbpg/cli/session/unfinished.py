@@ -10,7 +10,7 @@ from kbpg.common.errors import KbpgError, Refused
 from kbpg.credentials.rotation import pending_file_path
 from kbpg.engine.capability import Capabilities
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, FactsByHost, FactStore
+from kbpg.engine.facts import Facts, FactsByHost, FactStore, merge_facts
 from kbpg.engine.gather import gather
 from kbpg.engine.model import CONTROLLER
 from kbpg.engine.needs import Effect, Needs
@@ -62,11 +62,8 @@ def find_interrupted_on_hosts(
         for each in list_workflows(opening.context.capabilities)
         if isinstance(each.state, StateFile) and (pauses or not each.only_before_pause)
     }
-    wanted = dict[str, list[Fact[object]]]()
-    for facts_by_host in (also, *(file.facts_by_host(opening.context) for file in files.values())):
-        for name, facts in facts_by_host.items():
-            wanted.setdefault(name, []).extend(facts)
-    gather(opening.hosts, known, wanted)
+    state_queries = [file.facts_by_host(opening.context) for file in files.values()]
+    gather(opening.hosts, known, merge_facts(also, *state_queries))
     return [
         each for each, file in files.items() if file.hosts_having(opening.context, Facts(known, CONTROLLER))
     ]

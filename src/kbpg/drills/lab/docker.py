@@ -10,7 +10,7 @@ import shutil
 import subprocess
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any, Literal
 
@@ -102,19 +102,6 @@ def build_image(
     network: str | None = None,
 ) -> None:
     """Build `tag` from `dockerfile` and `context` with the classic builder, which needs no plugin."""
-    docker(*build_arguments(context, dockerfile, tag, args, labels, network), timeout=BUILD_TIMEOUT,
-           env={"DOCKER_BUILDKIT": "0"})  # fmt: skip
-
-
-def build_arguments(
-    context: Path,
-    dockerfile: Path,
-    tag: str,
-    args: Mapping[str, str] | None = None,
-    labels: Mapping[str, str] | None = None,
-    network: str | None = None,
-) -> Sequence[str]:
-    """Return the arguments of `docker build`."""
     given = ["build", "--quiet", "--force-rm", "--tag", tag, "--file", str(dockerfile)]
     if network:
         given += ["--network", network]
@@ -122,7 +109,7 @@ def build_arguments(
         given += ["--build-arg", f"{key}={value}"]
     for key, value in (labels or {}).items():
         given += ["--label", f"{key}={value}"]
-    return [*given, str(context)]
+    docker(*given, str(context), timeout=BUILD_TIMEOUT, env={"DOCKER_BUILDKIT": "0"})
 
 
 # --- Hosts and addresses (no I/O) ---
@@ -163,7 +150,6 @@ class LabHost:
 
     @property
     def container(self) -> str:
-        """The container's name on this machine."""
         return PREFIX + self.name
 
 
@@ -219,11 +205,6 @@ def parse_subnet(text: str) -> IPv4Network:
         return IPv4Network(text)
     except ValueError as exc:
         raise UsageError(f"invalid subnet: {text}", hint="use the form 172.29.77.0/24") from exc
-
-
-def sort_addresses(addresses: Iterable[str]) -> list[str]:
-    """Sort addresses numerically."""
-    return [str(address) for address in sorted(map(IPv4Address, addresses))]
 
 
 # --- Running a lab host ---
@@ -298,12 +279,6 @@ class Network:
     running: dict[str, str]
 
 
-def find_network() -> Network | None:
-    """Return the lab network on this machine, or None. Raises Refused if a foreign network has its name."""
-    found = inspect("network", NETWORK)
-    return parse_network(found[0]) if found else None
-
-
 def parse_network(said: dict[str, Any]) -> Network:
     """Parse one element of the output of `docker network inspect`; `running` maps container to address."""
     labels = said.get("Labels") or {}
@@ -320,8 +295,9 @@ def parse_network(said: dict[str, Any]) -> Network:
 
 
 def find_network_of_lab(lab: str) -> Network | None:
-    """Return this lab's network, or None if there is none. Raises Refused if it belongs to another lab."""
-    network = find_network()
+    """Return this lab's network, or None if there is none. Raises Refused if another network has its name."""
+    found = inspect("network", NETWORK)
+    network = parse_network(found[0]) if found else None
     if network and network.lab != lab:
         raise Refused(
             f"another lab is running on this machine: {network.directory}",

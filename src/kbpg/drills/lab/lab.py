@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from ipaddress import IPv4Network
+from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Any
 
@@ -33,13 +33,13 @@ from kbpg.drills.lab.docker import (
     lab_id,
     require_daemon,
     run_arguments,
-    sort_addresses,
 )
 from kbpg.drills.lab.images import (
     DEFAULT_MAJOR,
     PYTHON,
     BaseImage,
     BuildSettings,
+    Report,
     detect_build_settings,
     ensure_base_images,
     inspect_base_images,
@@ -116,7 +116,6 @@ def render_inventory(
 
 
 def write_file_atomically(path: Path, text: str, mode: int) -> None:
-    """Write a file atomically with `mode`."""
     fresh = path.with_name(f".{path.name}.{os.getpid()}")
     descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
     with os.fdopen(descriptor, "w") as file:
@@ -154,8 +153,6 @@ READY_CHECK_SCRIPT = (
     "docker version >/dev/null && test -s /run/sshd.pid && cat /etc/ssh/ssh_host_ed25519_key.pub"
 )
 
-Report = Callable[[str], None]
-
 
 def _ignore_progress(_: str) -> None:
     pass
@@ -182,7 +179,6 @@ class LabStatus:
 
     @property
     def is_up(self) -> bool:
-        """Whether every host is running."""
         return bool(self.hosts) and all(host.state == "running" for host in self.hosts)
 
 
@@ -355,7 +351,6 @@ def _inspect_lab_containers(lab: str) -> list[dict[str, Any]]:
 
 
 def _existing_hosts_by_container(lab: str) -> dict[str, LabHost]:
-    """Return the hosts that exist, by container name."""
     found = {}
     for info in _inspect_lab_containers(lab):
         container = info["Name"].lstrip("/")
@@ -371,7 +366,7 @@ def running_addresses(directory: Path) -> list[str]:
     Callers may connect only to these. Raises DockerError if the daemon is not responding.
     """
     network = find_network_of_lab(lab_id(directory))
-    return sort_addresses(network.running.values()) if network else []
+    return sorted(network.running.values(), key=IPv4Address) if network else []
 
 
 def require_running_host(directory: Path, name: str) -> LabHost:

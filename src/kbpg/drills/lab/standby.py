@@ -11,6 +11,7 @@ import yaml
 
 from kbpg.common.errors import UsageError
 from kbpg.drills.lab import lab
+from kbpg.drills.lab.images import Report
 from kbpg.inventory.document import parse_yaml
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
@@ -20,7 +21,7 @@ HostNames = Mapping[str, Sequence[str]]
 HOSTS = {"db": ("standby-db-01", "standby-db-02", "standby-db-03"), "proxies": ("standby-proxy-01",)}
 
 
-def add_standby_site(directory: Path, report: lab.Report) -> tuple[Path, Path]:
+def add_standby_site(directory: Path, report: Report) -> tuple[Path, Path]:
     """Return both inventories, in the order in which to apply them. Those of an existing pair are kept."""
     first, second = directory / lab.INVENTORY, directory / lab.STANDBY_INVENTORY
     if not (directory / lab.CREDENTIALS).exists():

@@ -92,14 +92,9 @@ def split_pem_certificates(bundle: str) -> set[str]:
     return {found.group().rstrip("\n") + "\n" for found in CERTIFICATE.finditer(bundle)}
 
 
-def set_rpath(rpath: str, *files: Path) -> None:
-    """Make ELF files look for their libraries at `rpath`."""
-    run_command(["patchelf", "--set-rpath", rpath, *map(str, files)])
-
-
 def strip_elf_symbols(*files: Path) -> None:
     """Strip symbols from ELF files if `strip` is installed: smaller images are faster to distribute."""
-    if files and shutil.which("strip"):
+    if shutil.which("strip"):
         run_command(["strip", "--strip-unneeded", *map(str, files)])
 
 
@@ -151,7 +146,6 @@ def mmdebstrap_arguments(into: Path) -> list[str]:
 
 
 def _read_debian_version_and_ca_bundle(root: Path) -> tuple[str, str]:
-    """Return the archive's Debian version and its CA bundle."""
     with tarfile.open(root) as archive:
         texts = []
         for name in ("./etc/debian_version", "./etc/ssl/certs/ca-certificates.crt"):
@@ -256,6 +250,6 @@ def _strip_and_relocate_python(root: Path, prefix: Path) -> None:
     shared = [file for file in (root / "lib").glob("libpython3.12.so.*") if not file.is_symlink()]
     strip_elf_symbols(interpreter, *shared, *(root / "lib" / "python3.12" / "lib-dynload").glob("*.so"))
     # After strip, which corrupts files that patchelf has changed.
-    set_rpath("$ORIGIN/../lib", interpreter)
+    run_command(["patchelf", "--set-rpath", "$ORIGIN/../lib", str(interpreter)])
     for settings in (root / "lib" / "python3.12").glob("_sysconfigdata*.py"):
         settings.write_text(settings.read_text().replace(str(prefix), "/usr/local"))

@@ -30,9 +30,8 @@ def check_live_rows(soak: Soak) -> None:
     """Compare the table on the primary with the ledger, while clients write."""
     since = soak.server_time_after_commits()
     rows = cluster.read_rows(soak.ground)
-    until = (
-        soak.server_time_after_commits()
-    )  # commits that were in flight during the query are in the ledger now
+    # Commits that were in flight during the query are in the ledger after this
+    until = soak.server_time_after_commits()
     if mismatches := soak.ledger().mismatches(rows, since, until):
         raise KbpgError(f"table public.{TABLE} on the primary does not match the ledger", detail=mismatches)
 
