@@ -118,7 +118,7 @@ def _make_room_for_clone(
     aside = f"{path}.broken-{directory_timestamp()}"
     seen = require_data_replaceable(runtime, watch, host)
     needed = read_tablespace_locations(runtime, seen.single_primary)
-    if needed:
+    if not seen.identifier:
         runtime.hosts[host].run(["mkdir", "-p", path])  # Patroni removes it after every failed clone
     runtime.hosts[host].run(["mv", "-T", path, aside])
     mounts = inventory.postgresql.mounts

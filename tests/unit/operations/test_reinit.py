@@ -148,7 +148,7 @@ def test_a_node_is_not_cloned_without_its_volume(cluster: Cluster) -> None:
 def test_data_with_a_damaged_pg_control_is_identified_by_the_ownership_record(cluster: Cluster) -> None:
     cluster.data = DataState(PATHS.pgdata, True, "16", "", readable=False)
     reinitialize_keeping_old_data(cluster.runtime(), "db-2")
-    assert cluster.did() == ["docker stop", "mv -T", "docker start"]
+    assert cluster.did() == ["docker stop", "mkdir -p", "mv -T", "docker start"]
 
 
 @pytest.mark.parametrize("record", ["", '{"cluster": "kb"}', '{"cluster": "kb", "system_identifier": "8"}'])
@@ -416,3 +416,9 @@ def test_a_backup_replaces_no_data_without_a_primary(cluster, monkeypatch):
     with pytest.raises(Refused, match="no healthy primary"):
         from_backup.reinitialize_from_backup(cluster.runtime(), "db-2")
     assert cluster.did() == []
+
+
+def test_a_replica_whose_failed_clone_left_no_data_directory_is_reinitialized(cluster: Cluster) -> None:
+    cluster.data = DataState(PATHS.pgdata, False, "", "")
+    del cluster.hosts["db-2"].directories[PATHS.pgdata]
+    assert "streaming" in reinitialize_keeping_old_data(cluster.runtime(), "db-2")
