@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 import pytest
-from tests.fakes.health_scenario import Scenario
+from tests.fakes.health_scenario import INVENTORY, Scenario
 from tests.unit.health.test_health_findings import (
     asynchronous,
     broken,
@@ -18,6 +18,7 @@ from tests.unit.health.test_health_findings import (
 
 from kbpg.engine.model import Impact
 from kbpg.health.check import RESTART_RISK
+from kbpg.health.checks.remedies import format_psql_command
 from kbpg.health.finding import Action, Finding, Severity
 from kbpg.services.docker import LABEL_SPEC
 
@@ -214,3 +215,8 @@ def test_pending_restart_on_the_primary_warns_of_a_switchover() -> None:
         dataclasses.replace(scenario.get("db-1", scenario.ask.node), pending_restart=False),
     )
     assert scenario.diagnose().healthy
+
+
+def test_a_remedy_names_the_port_of_the_socket() -> None:
+    snapshot = Scenario(INVENTORY + "ports: {postgresql: 5544}\n").snapshot()
+    assert " -p 5544 " in format_psql_command(snapshot, "db-1", "select 1")

@@ -12,7 +12,7 @@ from kbpg.engine.model import ABSENT, CLUSTER
 from kbpg.engine.transport.sql import AUTHENTICATION_FAILED
 from kbpg.health.check import NO_SINGLE_PRIMARY, NODE_FAULT, Check, Observation
 from kbpg.health.checks.overrides import alter_system_settings, reset_parameter_remedy
-from kbpg.health.checks.remedies import index_build_command
+from kbpg.health.checks.remedies import index_build_command, socket_psql
 from kbpg.health.finding import Severity, step_repair
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.document import version_tuple
@@ -82,8 +82,7 @@ def check_role_passwords(snapshot: Snapshot) -> Iterable[Observation]:
         why = snapshot.query_error(snapshot.ask.roles, host)
         if AUTHENTICATION_FAILED in why and not snapshot.inventory.topology.delay_of(host):
             where = snapshot.primary or host
-            psql = f"psql -h /var/run/postgresql -U {user} -d postgres"
-            command = f"docker exec -it --user {CONTAINER_UID} {PATRONI} {psql}"
+            command = f"docker exec -it --user {CONTAINER_UID} {PATRONI} {socket_psql(snapshot)}"
             yield Observation(
                 CLUSTER,
                 f"kbpg cannot log in as {user}: its password does not match "

@@ -198,12 +198,15 @@ def strip_log_prefix(line: str) -> str:
 
 def format_psql_command(snapshot: Snapshot, host: str, *queries: str) -> str:
     """Return a command that runs the queries on the host's PostgreSQL over the Unix socket, without a password."""
-    user = snapshot.inventory.cluster.superuser
     asked = " ".join(f"-c {quote_for_shell(query)}" for query in queries)
     return snapshot.format_ssh_command(
-        host,
-        f"docker exec --user {CONTAINER_UID} {PATRONI} psql -h /var/run/postgresql -U {user} -d postgres {asked}",
+        host, f"docker exec --user {CONTAINER_UID} {PATRONI} {socket_psql(snapshot)} {asked}"
     )
+
+
+def socket_psql(snapshot: Snapshot) -> str:
+    user = snapshot.inventory.cluster.superuser
+    return f"psql -h /var/run/postgresql -p {snapshot.inventory.ports.postgresql} -U {user} -d postgres"
 
 
 def index_build_command(statements: Iterable[str], database: str) -> str:
