@@ -1,9 +1,10 @@
 """At most one site accepts writes, whenever kbpg is killed and whichever site is promoted."""
 
 from random import Random
-from unittest.mock import MagicMock
+from unittest.mock import MagicMock, Mock
 
 import pytest
+from tests.fakes import small_cluster
 from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.small_cluster import context
 from tests.fakes.two_sites import TwoSites
@@ -13,6 +14,7 @@ from kbpg.capabilities.sites.rejoin import SiteRejoinPhase
 from kbpg.capabilities.sites.switchover import SiteSwitchoverPhase
 from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.common.errors import NotConverged, Refused
+from kbpg.engine.facts import NotKnown
 
 
 @pytest.fixture
@@ -201,3 +203,10 @@ def test_a_rejoin_leaves_out_a_lost_host(monkeypatch):
     rejoin.rejoin(own, MagicMock(), may_clone=True)
     assert [call.args[1] for call in rejoin._move_data_aside.mock_calls] == remaining
     assert own.standby_patch.call_args.kwargs["cloning"] == "db-2"
+
+
+def test_an_unknown_size_of_the_source_is_not_taken_for_zero():
+    site = Mock(runtime=Mock(context=small_cluster.context(), read=lambda *_: None))
+    site.runtime.refresh_facts.return_value.get.side_effect = NotKnown("no response")
+    with pytest.raises(NotKnown):
+        rejoin._require_disk_space(site, site, "db-1")

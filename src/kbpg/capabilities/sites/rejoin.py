@@ -120,7 +120,8 @@ def _require_ready(own: SiteCluster) -> None:
 def _require_disk_space(own: SiteCluster, source: SiteCluster, primary: str) -> None:
     def used_and_free(runtime: Runtime, host: str) -> tuple[int, int]:
         paths = host_paths(runtime.context)
-        return runtime.read(RoomFact(paths.data_mount, paths.pgdata), host) or (0, 0)
+        fact = RoomFact(paths.data_mount, paths.pgdata)
+        return runtime.refresh_facts({host: (fact,)}).get(fact, host)
 
     size, _ = used_and_free(source.runtime, primary)
     then = f"run this again; or give up this site's data: {own.command('destroy', '--with-data')}, then apply-all"
