@@ -421,4 +421,4 @@ def test_a_backup_replaces_no_data_without_a_primary(cluster, monkeypatch):
 def test_a_replica_whose_failed_clone_left_no_data_directory_is_reinitialized(cluster: Cluster) -> None:
     cluster.data = DataState(PATHS.pgdata, False, "", "")
     del cluster.hosts["db-2"].directories[PATHS.pgdata]
-    assert "streaming" in reinitialize_keeping_old_data(cluster.runtime(), "db-2")
+    assert "was reinitialized" in reinitialize_keeping_old_data(cluster.runtime(), "db-2")

@@ -163,6 +163,7 @@ def test_hostile_text_is_escaped() -> None:
             )
         Tree.fromstring(render_drill_junit(changed))  # noqa: S314 - it was just written
         text = render_markdown(changed)
+        assert "| wait, pooled | wait, direct | wait, reads |" in text
         assert "<script>" not in text.replace("&lt;", "")
         widths = {len(re.findall(r"(?<!\\)\|", line)) for line in text.splitlines() if line.startswith("|")}
         assert widths <= {14, 7, 4}
