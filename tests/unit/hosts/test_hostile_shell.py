@@ -50,7 +50,9 @@ pytestmark = pytest.mark.external
 
 SHELLS = [name for name in ("sh", "dash", "bash", "busybox") if shutil.which(name)]
 PROGRAMS = ("docker", "psql", "ssh", "kbpg", "sudo")
-INVENTORY = SimpleNamespace(cluster=SimpleNamespace(superuser="boss", name="kb"))
+INVENTORY = SimpleNamespace(
+    ports=SimpleNamespace(postgresql=5432), cluster=SimpleNamespace(superuser="boss", name="kb")
+)
 
 names = hostile.anything.filter(
     lambda name: "/" not in name and name not in (".", "..") and len(name.encode()) < 200
