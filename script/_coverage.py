@@ -6,11 +6,11 @@
 from __future__ import annotations
 
 import ast
-import hashlib
 import json
 import sys
 import tempfile
 from collections.abc import Iterator
+from difflib import SequenceMatcher
 from pathlib import Path
 
 from coverage import Coverage, CoverageData
@@ -39,8 +39,8 @@ source =
 """
 
 
-def source_digests() -> dict[str, str]:
-    return {str(path): hashlib.sha256(path.read_bytes()).hexdigest() for path in SOURCES}
+def read_sources() -> dict[str, str]:
+    return {str(path): path.read_text() for path in SOURCES}
 
 
 def start_run(suite: str) -> Path:
@@ -49,23 +49,34 @@ def start_run(suite: str) -> Path:
     run.chmod(0o755)
     (run / "data").mkdir()
     (run / "data").chmod(0o1777)  # some tests start processes as another user
-    (run / "sources.json").write_text(json.dumps(source_digests()))
+    (run / "sources.json").write_text(json.dumps(read_sources()))
     settings = run / "settings.ini"
     settings.write_text(SETTINGS.format(root=ROOT, run=run))
     return settings
 
 
+def renumber(arcs: list[tuple[int, int]], before: str, after: str) -> list[tuple[int, int]]:
+    """Keep the jumps between lines that an edit has left unchanged."""
+    numbers = {}
+    for block in SequenceMatcher(a=before.split("\n"), b=after.split("\n")).get_matching_blocks():
+        for offset in range(1, block.size + 1):
+            old = block.a + offset
+            new = block.b + offset
+            numbers[old] = new
+            numbers[-old] = -new  # the entry or exit of the function on that line
+    return [(numbers[start], numbers[end]) for start, end in arcs if start in numbers and end in numbers]
+
+
 def add_run(run: Path, total: CoverageData) -> None:
-    """Leaves out the files that have changed since the run, because their line numbers no longer apply."""
     coverage = Coverage(config_file=run / "settings.ini")
     coverage.combine(keep=True)
     data = coverage.get_data()
     recorded = json.loads((run / "sources.json").read_text())
-    for file, digest in source_digests().items():
-        if recorded.get(file) == digest:
-            total.add_arcs({file: data.arcs(file) or []})
-        else:
-            print(f"changed since {run.name}: {Path(file).relative_to(ROOT)}", file=sys.stderr)
+    for file, text in read_sources().items():
+        arcs = data.arcs(file) or []
+        if recorded.get(file) != text:
+            arcs = renumber(arcs, recorded.get(file, ""), text)
+        total.add_arcs({file: arcs})
     data.erase()
 
 
