@@ -22,14 +22,15 @@ from random import Random
 from typing import Any, cast
 
 from kbpg.capabilities.history.reader import History
+from kbpg.common.units import DAY, HOUR, MB, MINUTE
 from kbpg.inventory.query_history import QueryHistory
 from kbpg.on_host.codec import to_json
 from kbpg.on_host.history.commands import build_handlers
 from kbpg.on_host.history.messages import ListContents, StatementFilter
 from kbpg.on_host.history.minute import Counters, Minute, Wait
-from kbpg.on_host.history.model import DAY, HOUR, MINUTE, Statement, TimeRange
+from kbpg.on_host.history.model import Statement, TimeRange
 from kbpg.on_host.history.retention import MAX_AGE
-from kbpg.on_host.history.store import MB, Store
+from kbpg.on_host.history.store import Store
 from kbpg.on_host.protocol import Reply, Request
 
 NODES = ["db-1", "db-2"]

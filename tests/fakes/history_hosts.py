@@ -6,10 +6,10 @@ import pytest
 
 from kbpg.capabilities.history.reader import History
 from kbpg.common.errors import HostError
+from kbpg.common.units import DAY
 from kbpg.on_host.codec import to_json
 from kbpg.on_host.history import store
 from kbpg.on_host.history.commands import build_handlers
-from kbpg.on_host.history.model import DAY
 from kbpg.on_host.protocol import AgentError
 
 

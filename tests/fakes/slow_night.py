@@ -3,10 +3,11 @@
 import time
 from types import SimpleNamespace
 
+from kbpg.common.units import DAY, MINUTE
 from kbpg.on_host.codec import to_json
 from kbpg.on_host.history.commands import build_handlers
 from kbpg.on_host.history.minute import Counters, Minute, SessionGroup, Wait
-from kbpg.on_host.history.model import DAY, MINUTE, Blocker, Statement
+from kbpg.on_host.history.model import Blocker, Statement
 from kbpg.on_host.history.store import Store
 
 MARKUP = "</script><img src=x onerror=alert(1)>"

@@ -9,6 +9,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, WithJsonSchema
 
+from kbpg.common.units import DAY, HOUR
 from kbpg.inventory.document import format_value
 from kbpg.inventory.types import (
     Duration,
@@ -21,10 +22,8 @@ from kbpg.inventory.types import (
     Text,
 )
 
-DAY = 86400
 MAX_INTERVAL = 3650 * DAY
 """Ten years, in seconds."""
-HOUR = 3600
 TESTED_PGBACKREST = ("2.60.0", "2.55.1")
 """The versions that kbpg installs, newest first. tests/golden/test_pgbackrest.py runs each of them."""
 

@@ -11,10 +11,10 @@ from zoneinfo import ZoneInfo
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
+from kbpg.common.units import HOUR
 from kbpg.inventory.document import format_value
 from kbpg.inventory.types import Duration, Section, Text
 
-HOUR = 3600
 TIMER_MINUTES = 10
 """How often the controller's timer starts `kbpg maintenance run`."""
 

@@ -6,9 +6,8 @@ from typing import Annotated
 
 from pydantic import Field
 
+from kbpg.common.units import DAY
 from kbpg.inventory.types import Duration, EmptyList, HostName, LocalPath, Network, Section
-
-DAY = 86400
 
 
 class Monitoring(Section):

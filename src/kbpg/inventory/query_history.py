@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pydantic import Field
 
-from kbpg.inventory.monitoring import DAY
+from kbpg.common.units import DAY
 from kbpg.inventory.types import Duration, Section, Size
 
 

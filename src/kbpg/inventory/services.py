@@ -9,6 +9,7 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import AfterValidator, Field, PlainValidator, WithJsonSchema
 
+from kbpg.common.units import GB, MB
 from kbpg.inventory.apt_sources import AptSource
 from kbpg.inventory.build_args import secret_args
 from kbpg.inventory.document import (
@@ -47,9 +48,6 @@ from kbpg.inventory.types import (
 from kbpg.inventory.types import Network as ClientNetwork
 
 # --- Image builds and host preparation ---
-
-
-_GB = 1024**3
 
 
 def _validate_build_arg_name(value: str) -> str:
@@ -185,7 +183,7 @@ class Prepare(Section):
         "firewall: managed. The cluster's hosts are always allowed (null: everyone)",
     )
     minimum_disk: Size = Field(
-        5 * _GB,
+        5 * GB,
         description="bytes that must be free under base_dir to install; 256 MB once the cluster is installed",
     )
     max_clock_skew: Seconds = Field(
@@ -490,8 +488,6 @@ def parse_memory_setting(value: Parameter, unit: int) -> int | None:
 
 # --- PostgreSQL, HAProxy and PgBouncer ---
 
-
-MB = 1024**2
 
 Fallback = Literal["primary", "none"]
 Balance = Literal["leastconn", "roundrobin", "source"]

@@ -22,6 +22,7 @@ from typing import Any
 
 from kbpg.cluster.patroni_change import require_quorum
 from kbpg.common.errors import HostError, KbpgError, NotConverged
+from kbpg.common.units import KB, MB
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.facts import Facts, LoginRejected, NotKnown, ShellFact, SqlFact
 from kbpg.engine.model import Runtime, Status, Step
@@ -35,7 +36,7 @@ from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI
 from kbpg.services.machine import HardwareFact, minimum_hardware
 from kbpg.services.node_roles import node_parameters
 from kbpg.services.patroni import HOT_STANDBY_LIMITS, ConfigFact, NodeFact, primary_from_facts
-from kbpg.services.postgres import BLOCK_SIZE, KB, MB, MIN_WAL_KEEP_SIZE, PRELOAD_SETTING
+from kbpg.services.postgres import BLOCK_SIZE, MIN_WAL_KEEP_SIZE, PRELOAD_SETTING
 from kbpg.steps import CORE_STEPS, settings
 from kbpg.steps.partial_run import access_check_steps
 from kbpg.steps.resources.parameter_recovery import StartupParameters

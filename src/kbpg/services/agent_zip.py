@@ -8,11 +8,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType
 
-from kbpg.common import durable, meter, wait, wal
+from kbpg.common import durable, meter, units, wait, wal
 from kbpg.on_host import as_owner, codec, own_sessions, protocol
 
 SOURCE_ROOT = Path(__file__).parents[2]
-SHARED_BY_AGENTS = (as_owner, codec, durable, meter, own_sessions, protocol, wait, wal)
+SHARED_BY_AGENTS = (as_owner, codec, durable, meter, own_sessions, protocol, units, wait, wal)
 
 
 def build_agent_zip(

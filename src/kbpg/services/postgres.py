@@ -12,6 +12,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
+from kbpg.common.units import GB, KB, MB
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.extensions import extension_libraries, extension_settings
 from kbpg.inventory.pools import pooled_connections
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
 
 
-KB, MB, GB = 1024, 1024**2, 1024**3
 BLOCK_SIZE = 8 * KB
 """Bytes of one of PostgreSQL's buffers, the unit of `shared_buffers`."""
 

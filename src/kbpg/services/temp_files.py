@@ -8,10 +8,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from kbpg.common.units import GB, MB
 from kbpg.engine.facts import ShellFact, SqlFact
 from kbpg.engine.transport.host import Output
 from kbpg.engine.transport.sql import Login
-from kbpg.services.postgres import GB, MB, format_memory_setting
+from kbpg.services.postgres import format_memory_setting
 
 MIN_LIMIT = 256 * MB
 

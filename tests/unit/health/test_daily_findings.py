@@ -8,10 +8,10 @@ from tests.fakes.health_scenario import Scenario
 from tests.fakes.validation_scenario import POOL
 
 from kbpg.cluster.assessment import rules
+from kbpg.common.units import GB, MB
 from kbpg.health.finding import Severity
 from kbpg.on_host.migration.pg_upgrade import _copy_temp_file_limit
 from kbpg.services.path_mtu import PacketSizes, PathMtuFact
-from kbpg.services.postgres import GB, MB
 from kbpg.services.temp_files import TempFileUsage, initial_temp_file_limit
 
 

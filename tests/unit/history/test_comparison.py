@@ -4,7 +4,8 @@ import pytest
 
 from kbpg.capabilities.history.comparison import Workload, find_changes
 from kbpg.capabilities.history.timeline import load_over_time
-from kbpg.on_host.history.model import HOUR, LoadPoint, Statement, StatementTotal, TimeRange, Usage
+from kbpg.common.units import HOUR
+from kbpg.on_host.history.model import LoadPoint, Statement, StatementTotal, TimeRange, Usage
 
 
 def hour(calls, seconds, queryid=1, text="SELECT a"):

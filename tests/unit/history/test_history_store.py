@@ -11,11 +11,11 @@ from tests.fakes.history_hosts import new_host, read  # noqa: F401 (a fixture)
 from kbpg.capabilities.history import soak as hooks
 from kbpg.capabilities.history.reader import HistoryUnavailable
 from kbpg.common.errors import KbpgError
+from kbpg.common.units import DAY, HOUR, MB, MINUTE
 from kbpg.on_host.history import retention, store
 from kbpg.on_host.history.messages import StatementFilter
 from kbpg.on_host.history.minute import Counters, Minute, Wait
-from kbpg.on_host.history.model import DAY, HOUR, MINUTE, OTHER_QUERYID, PrimaryChange, Statement, TimeRange
-from kbpg.on_host.history.store import MB
+from kbpg.on_host.history.model import OTHER_QUERYID, PrimaryChange, Statement, TimeRange
 from kbpg.on_host.protocol import AgentError
 
 # ruff: noqa: F811

@@ -11,9 +11,10 @@ from tests.fakes.history_hosts import new_host, read  # noqa: F401 (a fixture)
 from kbpg.capabilities.history.comparison import Workload, find_changes
 from kbpg.capabilities.history.statements import sum_variants
 from kbpg.capabilities.history.waits import sum_by_blocker, sum_by_statement
+from kbpg.common.units import MINUTE
 from kbpg.on_host.history.messages import StatementFilter
 from kbpg.on_host.history.minute import Counters, LockWait, Minute, Wait
-from kbpg.on_host.history.model import MINUTE, Blocker, Statement, TimeRange
+from kbpg.on_host.history.model import Blocker, Statement, TimeRange
 from kbpg.on_host.history.scrub import ELLIPSIS, scrub
 from kbpg.on_host.history.shape import find_shape
 from kbpg.on_host.history.variants import group_variants

@@ -4,8 +4,9 @@ import pytest
 from tests.fakes.small_cluster import context
 
 from kbpg.common.errors import InventoryError
+from kbpg.common.units import GB
 from kbpg.inventory.extensions import extension_packages
-from kbpg.services.postgres import GB, compute_parameters
+from kbpg.services.postgres import compute_parameters
 from kbpg.steps.images import patroni_image
 
 

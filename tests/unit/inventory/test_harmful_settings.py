@@ -4,10 +4,11 @@ import pytest
 from tests.fakes.health_scenario import INVENTORY, Scenario
 from tests.fakes.small_cluster import context
 
+from kbpg.common.units import GB
 from kbpg.health.finding import Severity
 from kbpg.inventory.harmful_settings import find_harmful_settings
 from kbpg.inventory.parameter_effects import Sessions, find_consequence
-from kbpg.services.postgres import GB, compute_parameters
+from kbpg.services.postgres import compute_parameters
 
 
 def harmful(text):

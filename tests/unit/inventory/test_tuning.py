@@ -13,13 +13,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.fakes.small_cluster import context
 
+from kbpg.common.units import GB, MB
 from kbpg.drills.workload import ClientMix
 from kbpg.engine.transport.trust import TlsState
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory, OwnDatabase
 from kbpg.services import patroni as dynamic
 from kbpg.services import postgres
-from kbpg.services.postgres import GB, MB
 from kbpg.services.templates import render
 
 ROOT = Path(__file__).parents[3]

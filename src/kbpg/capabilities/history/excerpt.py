@@ -15,8 +15,9 @@ from kbpg.capabilities.history.reader import Coverage, History, open_history
 from kbpg.cli.options import split_host_names
 from kbpg.common.errors import Refused, UsageError
 from kbpg.common.time_range import parse_time_option, parse_time_range
+from kbpg.common.units import MINUTE
 from kbpg.engine.model import Runtime
-from kbpg.on_host.history.model import MINUTE, TimeRange
+from kbpg.on_host.history.model import TimeRange
 
 RECORDING_DELAY = MINUTE + 10
 """Seconds until activity appears in the history: a minute is stored shortly after it ends."""

@@ -17,9 +17,10 @@ from kbpg.capabilities.history.waits import describe_blocker, event_name
 from kbpg.cli.report.page_sections import PageHooks
 from kbpg.common.secret import mask_sql_passwords
 from kbpg.common.text import escape_unprintable
+from kbpg.common.units import DAY, HOUR, MINUTE
 from kbpg.engine.context import Context
 from kbpg.engine.transport.host import Writer
-from kbpg.on_host.history.model import DAY, HOUR, MINUTE, Blocker, Breakdown, Statement, TimeRange
+from kbpg.on_host.history.model import Blocker, Breakdown, Statement, TimeRange
 
 STORING_SECONDS = 5
 """The chart includes a minute this long after its end. Any earlier, it could appear as a gap."""

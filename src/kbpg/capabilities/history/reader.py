@@ -12,11 +12,10 @@ from kbpg.capabilities.history.collector import CollectorClient
 from kbpg.capabilities.history.periods import StoredPeriod, build_trees, find_gaps
 from kbpg.common.errors import HostError, Refused
 from kbpg.common.parallel import parallel_map
+from kbpg.common.units import DAY, MINUTE
 from kbpg.on_host.history import messages
 from kbpg.on_host.history.messages import Contents, Selection, StatementFilter
 from kbpg.on_host.history.model import (
-    DAY,
-    MINUTE,
     PERIOD_LENGTHS,
     Blocking,
     Breakdown,

@@ -6,10 +6,11 @@ from collections.abc import Iterable
 
 from kbpg.capabilities.history.reader import History, open_history
 from kbpg.common.errors import KbpgError
+from kbpg.common.units import DAY, MINUTE
 from kbpg.common.wait import Poll
 from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.soak.state import Soak
-from kbpg.on_host.history.model import DAY, MINUTE, TimeRange
+from kbpg.on_host.history.model import TimeRange
 
 RECORD_TIMEOUT = 180.0
 """Seconds for a collector to reconnect, and to finish a minute."""

@@ -7,7 +7,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
-from kbpg.on_host.history.model import DAY, HOUR, MINUTE, LoadPoint, StatementPoint, TimeRange, Usage
+from kbpg.common.units import DAY, HOUR, MINUTE
+from kbpg.on_host.history.model import LoadPoint, StatementPoint, TimeRange, Usage
 
 Point = TypeVar("Point", StatementPoint, LoadPoint)
 

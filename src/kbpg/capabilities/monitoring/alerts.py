@@ -12,6 +12,8 @@ from dataclasses import dataclass, field, replace
 from string import Template
 from typing import TYPE_CHECKING, Any
 
+from kbpg.common.units import DAY, HOUR, MINUTE
+
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
 
@@ -22,7 +24,6 @@ WARNING = "warning"
 SEVERITY_FROM_FINDING = ""
 """The severity is that of kbpg's finding."""
 
-MINUTE, HOUR, DAY = 60, 3600, 86400
 SEGMENT = 16 << 20
 """Bytes of a WAL segment."""
 DISK_MATCHER = 'mountpoint!~"/boot.*"'

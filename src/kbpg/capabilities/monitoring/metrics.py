@@ -9,8 +9,8 @@ from datetime import datetime
 from kbpg.capabilities.backup.health.forecast import list_forecasts
 from kbpg.capabilities.backup.health.queries import backup_state
 from kbpg.capabilities.backup.health.status import BackupSummary
-from kbpg.capabilities.monitoring.alerts import DAY
 from kbpg.common.secret import Mask
+from kbpg.common.units import DAY
 from kbpg.drills.measurements import DrillMeasurement
 from kbpg.health.checks.certificates import certificate_expiry_times
 from kbpg.health.diagnose import Diagnosis

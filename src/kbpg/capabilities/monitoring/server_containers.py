@@ -11,6 +11,7 @@ from functools import partial
 
 from kbpg.capabilities.monitoring import alertmanager, heartbeat, prometheus
 from kbpg.common.errors import NotConverged
+from kbpg.common.units import DAY, MB
 from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, Fact, Facts, NotKnown
 from kbpg.engine.model import (
@@ -26,7 +27,6 @@ from kbpg.engine.model import (
 )
 from kbpg.engine.transport.host import Reader
 from kbpg.inventory.hosts import Host
-from kbpg.inventory.monitoring import DAY
 from kbpg.inventory.types import LOOPBACK
 from kbpg.services.docker import PROMETHEUS_CONTAINERS
 from kbpg.services.files import combined_digest
@@ -53,7 +53,6 @@ CPU_SHARES = 64
 """HAProxy's container has 1024 CPU shares."""
 READY_DEADLINE = 120.0
 """Seconds for both to become ready. Prometheus first replays its WAL, up to three hours of metrics."""
-MB = 1 << 20
 DISK_MB_PER_HOST_DAY = 50
 """MB of disk per host and day. A lab host produces 58 samples per second, which is 10 MB at the two bytes per sample
 that Prometheus's manual estimates."""

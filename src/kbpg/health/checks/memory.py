@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from kbpg.common.units import MB
 from kbpg.health.check import HOST_FAULT, Check, Observation
 from kbpg.health.checks.overrides import alter_system_settings, reset_parameter_remedy
 from kbpg.health.checks.system import observe_preflight
@@ -14,7 +15,6 @@ from kbpg.inventory.document import format_exact_size
 from kbpg.services.machine import HardwareFact
 from kbpg.steps.resources.preflight.hardware import check_memory
 
-MB = 1 << 20
 MAX_SWAP_FRACTION = 0.05
 """How much of PostgreSQL's memory, such as that of idle connections, may be in swap, as a fraction of host memory."""
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kbpg.inventory.backup import DAY, HOUR, REPOSITORY_KEYS, Repository
+from kbpg.common.units import DAY, HOUR
+from kbpg.inventory.backup import REPOSITORY_KEYS, Repository
 from kbpg.inventory.document import Loc, validate_base_dir
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.rules.mounts import base_dir_overlap_error, mount_path_error

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kbpg.common.units import MB
 from kbpg.inventory.document import Loc, format_exact_size
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.pooler_processes import clients_per_process
@@ -41,7 +42,6 @@ def check_pools_suffice_for_processes(inventory: Inventory) -> Iterator[Violatio
         yield from check(("roles", index, "connection_limit"), role.connection_limit, len(inventory.proxies))
 
 
-MB = 1 << 20
 DEFAULT_MEMORY_LIMIT = 1024 * MB
 """The memory limit of each service if the inventory sets none and its connections need no more."""
 BASE_MEMORY = 64 * MB

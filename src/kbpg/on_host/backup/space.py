@@ -6,9 +6,9 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from kbpg.common.units import DAY
 from kbpg.on_host.backup.catalog import SeenBackup
 
-DAY = 86400
 WEEK_DAYS = 7
 KEPT_CYCLES = 5
 DATA_DISK = 0

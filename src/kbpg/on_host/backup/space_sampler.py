@@ -7,12 +7,13 @@ import time
 from contextlib import suppress
 from dataclasses import asdict
 
+from kbpg.common.units import DAY
 from kbpg.on_host.backup import datadirs, host, restore_test, space
 from kbpg.on_host.backup.catalog import SeenBackup
 from kbpg.on_host.backup.cluster import LocalStatus
 from kbpg.on_host.backup.repository import Repo
 from kbpg.on_host.backup.scheduler import backups_by_repository
-from kbpg.on_host.backup.space import DATA_DISK, DAY, SpaceRecord, SpaceSample
+from kbpg.on_host.backup.space import DATA_DISK, SpaceRecord, SpaceSample
 from kbpg.on_host.codec import FormatError, from_json
 
 INTERVAL = 600.0

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from kbpg.common.units import DAY
 from kbpg.common.wait import Poll
 from kbpg.common.wal import is_segment, timeline_of
 from kbpg.on_host.backup import cluster, host
@@ -32,7 +33,6 @@ LOCK_KEY = int.from_bytes(b"kbpg")
 KEEP_SET_ASIDE = 30 * 86400
 KEEP_FETCHED = 600
 """Seconds for replay to use what restore.sh has downloaded ahead. It may have returned to streaming."""
-DAY = 86400
 Archived = Mapping[str, ArchivedFile]
 _PRIMARY_QUEUE = """
 select pg_walfile_name(pg_current_wal_insert_lsn()),

@@ -7,7 +7,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from kbpg.on_host.history.model import MINUTE, Blocker, Statement
+from kbpg.common.units import MINUTE
+from kbpg.on_host.history.model import Blocker, Statement
 
 
 class Counters(NamedTuple):

@@ -5,9 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-MINUTE = 60
-HOUR = 3600
-DAY = 86400
+from kbpg.common.units import DAY, HOUR, MINUTE
+
 PERIOD_LENGTHS = (MINUTE, 10 * MINUTE, HOUR, DAY)
 """Everything is added to one period of each length. The shorter ones expire sooner."""
 CPU = "CPU"

@@ -10,8 +10,9 @@ from contextlib import closing, contextmanager
 
 import psycopg
 
+from kbpg.common.units import MINUTE
 from kbpg.on_host.history.minute import Minute, Reading, SlowCall, sum_counters
-from kbpg.on_host.history.model import MINUTE, Statement
+from kbpg.on_host.history.model import Statement
 from kbpg.on_host.history.settings import RecorderStatus
 from kbpg.on_host.history.shape import NAMING_COMMAND
 from kbpg.on_host.history.source import Sample, Source

@@ -8,7 +8,8 @@ from __future__ import annotations
 import math
 import sqlite3
 
-from kbpg.on_host.history.model import DAY, HOUR, MINUTE, PERIOD_LENGTHS
+from kbpg.common.units import DAY, HOUR, MINUTE
+from kbpg.on_host.history.model import PERIOD_LENGTHS
 
 MAX_AGE = {MINUTE: 25 * HOUR, 10 * MINUTE: 3 * DAY, HOUR: 35 * DAY}
 """Seconds by period length. Days are kept for the whole retention."""

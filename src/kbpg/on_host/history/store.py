@@ -11,12 +11,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from kbpg.common.units import MB, MINUTE
 from kbpg.on_host.history import database, retention
 from kbpg.on_host.history.minute import Minute
-from kbpg.on_host.history.model import MINUTE, OTHER_QUERYID, PERIOD_LENGTHS, Statement
+from kbpg.on_host.history.model import OTHER_QUERYID, PERIOD_LENGTHS, Statement
 from kbpg.on_host.protocol import AgentError
 
-MB = 1 << 20
 WAL_ALLOWANCE = 16 * MB
 """The part of `max_size` that is left for SQLite's WAL."""
 HEADROOM = 6 * MB

@@ -15,12 +15,12 @@ from kbpg.capabilities.advice.services.index_usage import NodeUsage, read_usage
 from kbpg.capabilities.advice.services.indexes import Index
 from kbpg.common.errors import HostError
 from kbpg.common.meter import format_estimate
+from kbpg.common.units import DAY
 from kbpg.engine.transport.sql import is_timeout, short_error_message
 
 MIN_SIZE = 100 * 1024
 """Bytes. The planner ignores the indexes of a tiny table, but will need them once it has grown."""
 METHODS_THAT_COUNT_SCANS = ("btree", "hash", "gist", "spgist", "gin", "brin", "hnsw", "ivfflat")
-DAY = 86400
 
 
 class ClusterUsage:

@@ -10,6 +10,7 @@ from kbpg.capabilities.backup.health.queries import backup_state, repository_spa
 from kbpg.capabilities.backup.services import wal_stream
 from kbpg.capabilities.backup.services.pgbackrest import Stanza
 from kbpg.capabilities.backup.services.wal_stream import SafeFact
+from kbpg.common.units import MB
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import NO_SINGLE_PRIMARY, Check, Observation
 from kbpg.health.checks.containers import observe_container_drift
@@ -21,7 +22,6 @@ from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, PGBACKREST_SERVE
 
 BACKUP_GRACE_PERIOD = timedelta(hours=6)
 """Time allowed for a scheduled backup to complete."""
-MB = 1 << 20
 
 
 def check_backups_configured(snapshot: Snapshot) -> Iterable[Observation]:

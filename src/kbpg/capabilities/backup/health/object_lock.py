@@ -8,12 +8,12 @@ from contextlib import suppress
 from datetime import UTC, datetime
 
 from kbpg.capabilities.backup.health.queries import backup_state
+from kbpg.common.units import DAY
 from kbpg.engine.context import Context
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import Check, Observation
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
-from kbpg.inventory.backup import DAY
 from kbpg.on_host.backup.catalog import format_time
 from kbpg.on_host.backup.object_lock import STATE_FILE, Protection
 from kbpg.on_host.codec import from_json

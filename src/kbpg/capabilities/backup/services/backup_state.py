@@ -12,10 +12,11 @@ from datetime import UTC, datetime
 from typing import Any
 
 from kbpg.capabilities.backup.services.pgbackrest import AGENT_SETTINGS_FILE, Stanza, parse_stanzas
+from kbpg.common.units import DAY
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.transport.host import Output
 from kbpg.on_host.backup.catalog import SeenBackup
-from kbpg.on_host.backup.space import DAY, SpaceRecord
+from kbpg.on_host.backup.space import SpaceRecord
 from kbpg.on_host.backup.verdict import Verdict
 from kbpg.on_host.codec import from_json
 from kbpg.services.files import NOT_FOUND_STATUS

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any
 
 from kbpg.common.errors import CredentialsError, describe_os_error
 from kbpg.common.secret import Secret
+from kbpg.common.units import DAY
 from kbpg.compat.backup_agent import LAUNCHER_ENTRY_POINT
 from kbpg.credentials import storage
 from kbpg.credentials.model import BACKUP_KEY
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.transport.host import Output
-from kbpg.inventory.backup import DAY
 from kbpg.on_host import backup as agent
 from kbpg.on_host.backup.catalog import SeenBackup
 from kbpg.on_host.backup.host import MAX_REPOSITORIES, SMALLEST_RESERVE, AgentSettings, ReplicaBackups
