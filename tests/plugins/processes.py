@@ -3,20 +3,28 @@
 from __future__ import annotations
 
 import errno
-import sys
+import functools
+import os
+import subprocess
 import threading
-from collections.abc import Generator
+from collections.abc import Callable, Generator
+from typing import Any
 
 import pytest
 
 ALLOWING_MARKERS = ("external", "docker", "lab")
-PROCESS_EVENTS = frozenset({"subprocess.Popen", "os.fork", "os.forkpty", "os.posix_spawn", "os.system"})
+OS_FUNCTIONS = ("fork", "forkpty", "posix_spawn", "posix_spawnp", "system")
 HINT = "mark the test with @pytest.mark.external, which leaves it out of `script/test quick`"
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    # Not an audit hook: with one, CPython 3.11 fails when two threads call sys.settrace, as they do under coverage.
     guard = ProcessGuard()
-    sys.addaudithook(guard.audit)
+    patches = pytest.MonkeyPatch()
+    patches.setattr(subprocess.Popen, "__init__", guard.wrap_popen(subprocess.Popen.__init__))
+    for name in OS_FUNCTIONS:
+        patches.setattr(os, name, guard.wrap_os_function(getattr(os, name)))
+    config.add_cleanup(patches.undo)
     config.pluginmanager.register(guard)
 
 
@@ -28,12 +36,26 @@ class ProcessGuard:
         self._earlier_threads: set[threading.Thread] = set()
         self._programs: set[str] = set()
 
-    def audit(self, event: str, arguments: tuple[object, ...]) -> None:
-        if event not in PROCESS_EVENTS or not self._is_watching:
+    def wrap_popen(self, initialize: Callable[..., None]) -> Callable[..., None]:
+        @functools.wraps(initialize)
+        def guarded(process: object, args: object, *arguments: Any, **options: Any) -> None:
+            self._record(str(args[0] if isinstance(args, (list, tuple)) else args))
+            initialize(process, args, *arguments, **options)
+
+        return guarded
+
+    def wrap_os_function(self, function: Callable[..., object]) -> Callable[..., object]:
+        @functools.wraps(function)
+        def guarded(*arguments: Any, **options: Any) -> object:
+            self._record(str(arguments[0]) if arguments else f"os.{function.__name__}")
+            return function(*arguments, **options)
+
+        guarded.__module__ = "os"  # where pickle finds it
+        return guarded
+
+    def _record(self, program: str) -> None:
+        if not self._is_watching or threading.current_thread() in self._earlier_threads:
             return
-        if threading.current_thread() in self._earlier_threads:
-            return
-        program = str(arguments[0]) if arguments else event
         if program == "git":  # most commands try git, and work without it
             raise FileNotFoundError(errno.ENOENT, f"git is hidden; to use it, {HINT}")
         self._programs.add(program)
