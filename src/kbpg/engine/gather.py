@@ -147,8 +147,7 @@ def _query_rest_fact(reader: Reader, fact: RestFact[object]) -> object:
     except HostError as error:
         return NotKnown(error.reason)
     except (OSError, http.client.HTTPException, json.JSONDecodeError) as error:
-        # Patroni closes a connection on which a slow sshd has relayed nothing for that long
-        is_late = time.monotonic() - started >= rest.REQUEST_TIMEOUT
+        is_late = time.monotonic() - started >= rest.PATRONI_HANDSHAKE_TIMEOUT
         kind = FactTimeout if is_late or isinstance(error, TimeoutError) else NotKnown
         return _prefer_connection_error(
             reader, kind(f"no response from port {fact.port} ({str(error) or type(error).__name__})")

@@ -26,6 +26,7 @@ from kbpg.engine.facts import (
     Fact,
     Facts,
     FactStore,
+    FactTimeout,
     LocalFact,
     NotKnown,
     RestFact,
@@ -278,6 +279,20 @@ def test_a_rest_fact_has_its_own_timeout(monkeypatch):
     pages = [Page(8008, "/good"), SlowPage(9187, "/good")]
     knowledge = gathered(hosts(["db-1"]), {"db-1": pages})
     assert [knowledge.get("db-1", page.key) for page in pages] == [(200, 5.0), (200, 20.0)]
+
+
+@pytest.mark.parametrize(("seconds", "kind"), [(0.1, NotKnown), (2.1, FactTimeout)])
+def test_a_connection_that_patroni_closes_after_a_slow_handshake_is_a_timeout(
+    monkeypatch, clock, seconds, kind
+):
+    def close_late(*_, timeout):
+        clock.sleep(seconds)
+        raise ConnectionResetError
+
+    monkeypatch.setattr("kbpg.engine.transport.rest.request", close_late)
+    page = Page(8008, "/good")
+    facts = Facts(gathered(hosts(["db-1"]), {"db-1": [page]}), "db-1")
+    assert type(facts.get_error(page, "db-1")) is kind
 
 
 def test_non_http_response_is_unknown(raw: tuple[str, int]) -> None:

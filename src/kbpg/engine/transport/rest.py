@@ -18,6 +18,9 @@ from kbpg.engine.transport.tunnel import fetch_peer_certificate, wrap_with_tls
 REQUEST_TIMEOUT = 5.0
 """Seconds per request. Patroni responds from memory, so a slower response indicates a problem."""
 
+PATRONI_HANDSHAKE_TIMEOUT = 2.0
+"""Seconds until Patroni closes a connection whose TLS handshake a slow sshd has not relayed (patroni/api.py)."""
+
 PLAIN_HTTP_TO_TLS_ERROR = "HTTP request to an HTTPS server"
 """The plain-text reply of a Go HTTPS server, such as an exporter, to a client without TLS (net/http, server.go)."""
 
