@@ -53,13 +53,17 @@ on_current_timeline() {
     [ "${name#"${newest%.history}"}" != "$name" ]
 }
 
-# Only if several segments wait: otherwise it is not the archive that fills the disk.
+has_backlog() {
+    [ "$(find pg_wal/archive_status "$root/spool" -name '*.ready' -o -size +1000 2> /dev/null | wc -l)" -ge 4 ]
+}
+
+# Without a backlog, it is not the archive that fills the disk.
 must_discard() {
     [ "$RESERVE_PERCENT" -gt 0 ] && [ ${#name} -eq 24 ] || return 1
     # shellcheck disable=SC2046
     set -- $(stat -f -c '%a %b %S' pg_wal/)
     [ $(($1 * 100)) -lt $(($2 * RESERVE_PERCENT)) ] || [ $(($1 * $3)) -lt "$RESERVE_BYTES" ] || return 1
-    [ "$(find pg_wal/archive_status "$root/spool" -name '*.ready' -o -size +1000 2> /dev/null | wc -l)" -ge 4 ]
+    has_backlog
 }
 
 # This node has not tried to upload a file that it spools. So the spool may use most of the reserve, as long as a
@@ -152,4 +156,6 @@ for repository in $REPOSITORIES; do
 done
 ! stored_everywhere || exit 0
 ! must_discard || discard
+# A shutdown would wait for six attempts, and so may a switchover. Copying a backlog would take even longer.
+running || has_backlog || spool
 exit 1

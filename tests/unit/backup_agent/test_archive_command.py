@@ -137,6 +137,7 @@ def test_a_shutdown_ends_the_upload_of_a_backlog_and_starts_no_other():
     (host.CONFIG / "repo1.conf").write_text(f"HANGS_AT={segment(6)}")
     assert run()[0] == 0
     assert Repo(1, STANZA).is_uploading()
+    add_waiting(segment(7), segment(8), segment(9))
     (host.CONFIG / "repo1.conf").write_text("")
     (host.DATA / "postmaster.pid").write_text(f"{os.getpid()}\nstopping\n")
     assert run(f"pg_wal/{segment(6)}")[0] == 1
@@ -167,7 +168,7 @@ def test_no_upload_starts_while_an_older_agent_is_uploading():
     (host.DATA / "postmaster.pid").write_text(f"{os.getpid()}\nstopping\n")
     with (host.CONFIG / "repo1.conf").open() as file:
         fcntl.flock(file, fcntl.LOCK_EX)
-        assert run() == (1, [2])
+        assert run() == (0, [2])
 
 
 def test_a_failing_repository_keeps_the_segment_and_does_not_block_the_other():
@@ -186,7 +187,8 @@ def test_a_hanging_repository_does_not_block_a_shutdown(spool):
     (host.CONFIG / "repo1.conf").write_text(f"exec {shutil.which('sleep')} 3600")
     spool.mark_stored(NAME, 2)
     while_waiting("echo stopping > postmaster.pid")
-    assert run() == (1, [])
+    assert run() == (0, [])
+    assert contents(spool.files()) == ["wal"]
 
 
 def test_the_script_exits_after_a_crash_of_the_postmaster(spool):
