@@ -27,7 +27,7 @@ def never_run():
     return [line.split()[-1] for line in python(SCRIPT, "report").splitlines() if line.startswith("src/")]
 
 
-def test_runs_add_up_until_the_file_is_edited(tmp_path, monkeypatch):
+def test_runs_add_up_except_for_edited_lines(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     functions = ["local", "zipped", "unpacked", "earlier"]
     MODULE.parent.mkdir(parents=True)
@@ -42,5 +42,5 @@ def test_runs_add_up_until_the_file_is_edited(tmp_path, monkeypatch):
     record("earlier", shutil.copytree("src", "release/src"))
     assert never_run() == ["earlier"]
 
-    MODULE.write_text("\n" + MODULE.read_text())
-    assert never_run() == functions
+    MODULE.write_text("\n" + MODULE.read_text().replace("return 1", "return 2", 1))
+    assert never_run() == ["local", "earlier"]
