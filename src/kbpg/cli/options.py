@@ -103,6 +103,7 @@ _LIMIT_ERRORS: dict[str, tuple[str, str | None]] = {
     "logs": ("", "use --host HOST to choose the hosts"),
     "destroy": ("it removes the whole cluster", None),
     "config set": ("all nodes share the configuration", CONFIG_SET_LIMIT_HINT),
+    "config unset": ("all nodes share the configuration", CONFIG_SET_LIMIT_HINT),
     "config show": ("all nodes share the configuration", None),
     "credentials rotate": ("passwords apply to the whole cluster", ROTATION_NEEDS_ALL_HOSTS),
     "credentials": ("credentials apply to the whole cluster", None),

@@ -70,6 +70,13 @@ def test_invalid_setting_changes_nothing(
     assert untouched.read_bytes() == before
 
 
+def test_unset_rejects_limit_like_set(untouched: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_command_line(["config", "set", "work_mem=1MB", "--limit", "db-1"]) == 2
+    expected = capsys.readouterr().err.replace("config set", "config unset")
+    assert run_command_line(["config", "unset", "work_mem", "--limit", "db-1"]) == 2
+    assert capsys.readouterr().err == expected
+
+
 def test_existing_inventory_error_is_reported_with_its_line(
     untouched: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
