@@ -5,7 +5,9 @@ from __future__ import annotations
 import gc
 import os
 import sys
+import threading
 from collections.abc import Sequence
+from functools import partial
 
 import typer
 
@@ -27,6 +29,8 @@ def run_command_line(arguments: Sequence[str]) -> int:
     """Run one command line (without the program name) and return the exit code. Never raises."""
     options = Options(words=redact_arguments(arguments), capabilities=CAPABILITIES)
     _clear_libpq_environment()
+    if threading.excepthook is threading.__excepthook__:  # a caller such as pytest keeps its own
+        threading.excepthook = partial(console.report_thread_error, options)
     code = _run_and_report_errors(to_current_spelling(arguments), options)
     console.record_exit_code(code, options)
     return code

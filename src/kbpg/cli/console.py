@@ -96,15 +96,29 @@ def record_exit_code(code: int, options: Options) -> None:
 
 
 def report_crash(error: BaseException, options: Options) -> int:
-    """Report an internal error, save the traceback to a file and return the exit code.
+    """Report an internal error and return the exit code."""
+    options.ending = _print_and_save_crash(error, options)
+    return int(Exit.FAILED)
+
+
+def report_thread_error(options: Options, failure: threading.ExceptHookArgs) -> None:
+    """For `threading.excepthook`. The command continues, and its exit code does not change."""
+    error = failure.exc_value
+    if isinstance(error, KbpgError):
+        print_stderr(options.mask(f"warning: {error.message}"))
+    elif isinstance(error, Exception):
+        _print_and_save_crash(error, options, file_suffix=f"-{threading.get_native_id()}")
+
+
+def _print_and_save_crash(error: BaseException, options: Options, file_suffix: str = "") -> str:
+    """Save the traceback to a file, and return the summary that was printed.
 
     The traceback contains no variable values, and known secrets are masked.
     """
     text = options.mask("".join(traceback.format_exception(error)))
-    path = options.state_directory / f"crash-{time.strftime('%Y%m%d-%H%M%S')}.log"
+    path = options.state_directory / f"crash-{time.strftime('%Y%m%d-%H%M%S')}{file_suffix}.log"
     last = options.mask(str(error)).partition("\n")[0]
     lines = [f"internal error: {type(error).__name__}: {last}"]
-    options.ending = lines[0]
     try:
         path.parent.mkdir(mode=0o700, exist_ok=True)
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
@@ -114,7 +128,7 @@ def report_crash(error: BaseException, options: Options) -> int:
     else:
         lines.append(f"hint: please report this bug and attach {path}")
     print_stderr(*lines)
-    return int(Exit.FAILED)
+    return lines[0]
 
 
 # --- Verbatim output, for passwords and paths ---

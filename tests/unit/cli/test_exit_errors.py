@@ -6,6 +6,7 @@ import os
 import stat
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.__main__ import run_command_line
 from kbpg.common.errors import CommandFailed, InventoryError, LockHeld, Refused
+from kbpg.common.parallel import call_later, join_tasks, run_in_background
 from kbpg.engine.facts import NotKnown
 
 Capture = pytest.CaptureFixture[str]
@@ -147,4 +149,41 @@ def test_invalid_credentials_or_inventory_open_no_connection(
     Path("inventory.yaml").write_text(Path("inventory.yaml").read_text() + "nonsense: 1\n")
     assert run_command_line(["apply-all"]) == 2
     assert "inventory.yaml:9: nonsense: unknown key" in capsys.readouterr().err
+    assert not Path(".kbpg").exists()
+
+
+def failing_in_background(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
+    """Make `plan` succeed, while a task and a timer raise `error`."""
+
+    def fail() -> None:
+        raise error
+
+    def plan(options: Any, steps: Any, **flags: bool) -> int:
+        options.mask = lambda text: text.replace(SECRET, "***")
+        join_tasks([run_in_background(fail, unattended=True)])
+        call_later(0, fail).join()
+        assert not options.ending
+        return 0
+
+    monkeypatch.setattr("kbpg.cli.install.show_plan", plan)
+    monkeypatch.setattr(threading, "excepthook", threading.__excepthook__)
+
+
+def test_internal_error_in_the_background_saves_its_traceback_to_a_file(
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    failing_in_background(monkeypatch, ValueError(f"bad value {SECRET}"))
+    assert run_command_line(["plan"]) == 0
+    assert capsys.readouterr().err.splitlines()[::2] == ["internal error: ValueError: bad value ***"] * 2
+    saved = [path.read_text() for path in Path(".kbpg").glob("crash-*.log")]
+    assert len(saved) == 2
+    assert all("Traceback" in text and SECRET not in text for text in saved)
+
+
+def test_an_error_in_the_background_is_a_warning(
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    failing_in_background(monkeypatch, Refused(f"not with {SECRET}"))
+    assert run_command_line(["plan"]) == 0
+    assert capsys.readouterr().err == "warning: not with ***\n" * 2
     assert not Path(".kbpg").exists()
