@@ -79,7 +79,9 @@ def _run_psql(session: Session, host: SshHost, words: Sequence[str], *, pooled: 
         return run_in_terminal(host, argv, shown=shown, terminal=screen)
     with run_attached(host, argv, shown=shown, stdin=_psql_stdin(words)) as running:
         for stream, data in running.output:
-            _write_bytes(sys.stdout if stream == STDOUT else sys.stderr, data)
+            target = sys.stdout if stream == STDOUT else sys.stderr
+            target.buffer.write(data)
+            target.buffer.flush()
         return running.status
 
 
@@ -88,15 +90,6 @@ def _psql_stdin(words: Sequence[str]) -> bytes | Iterator[bytes]:
     if sys.stdin.isatty() and words:
         return b""
     return iter(lambda: os.read(sys.stdin.fileno(), _READ_SIZE), b"")
-
-
-def _write_bytes(stream: object, data: bytes) -> None:
-    buffer = getattr(stream, "buffer", None)
-    if buffer is None:
-        stream.write(data.decode(errors="replace"))  # type: ignore[attr-defined]
-    else:
-        buffer.write(data)
-        buffer.flush()
 
 
 # --- Commands ---

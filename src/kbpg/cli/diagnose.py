@@ -17,11 +17,10 @@ from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
 from kbpg.cli.output import StepPrinter, format_count
 from kbpg.cli.session import Session
-from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session
+from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session, runtime_for_session
 from kbpg.common.errors import HostError, Refused
 from kbpg.common.local import format_kbpg_command
 from kbpg.credentials.rotation import RESUME_COMMAND
-from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import CLUSTER, CONTROLLER, Runtime
 from kbpg.engine.needs import ANY_OUTAGE, READ_FOR_DIAGNOSIS, Access, Needs, Situation
 from kbpg.engine.options import Options
@@ -66,7 +65,15 @@ def diagnose(ctx: typer.Context) -> None:
     """
     if defers_to_subcommand(ctx):
         return
-    raise typer.Exit(show_diagnosis(ctx.obj))
+    options: Options = ctx.obj
+    with Console.from_options(options) as console:
+        early = EarlyFindings(partial(_log_early_finding, options, console))
+        observer = None if options.json else early.examine
+        with open_session_and_diagnose(options, console, "diagnose", observer) as (session, found):
+            diagnosis = found.filter_by_hosts(options.limit) if options.limit else found
+        kbpg = found.snapshot.kbpg_command if found.snapshot else "kbpg"
+        console.report(diagnosis_to_json(diagnosis, session.unreachable), format_diagnosis(diagnosis, kbpg))
+    raise typer.Exit(int(diagnosis.exit_code))
 
 
 @app.command("repair")
@@ -76,7 +83,22 @@ def repair(ctx: typer.Context) -> None:
 
     The exit code is that of kbpg diagnose, for the findings that remain.
     """
-    raise typer.Exit(repair_findings(ctx.obj))
+    options: Options = ctx.obj
+    options.patience = CONNECT_DEADLINE
+    options.slow_login_timeout = DIAGNOSIS_PATIENCE.silence
+    terminal = sys.stdin.isatty()
+    with Console.from_options(options) as console:
+        console.show_spinner("connecting to the hosts")
+        with open_cli_session(options, console, "diagnose --repair", REPAIR_NEEDS) as session:
+            console.show_spinner("reading the hosts")
+            guide = ConsoleRepairPrompter(console, options, terminal=terminal)
+            diagnosis, attempts = _create_repair_loop(session, options, console, guide).run()
+        kbpg = diagnosis.snapshot.kbpg_command if diagnosis.snapshot else "kbpg"
+        document = diagnosis_to_json(diagnosis, session.unreachable)
+        document["repairs"] = [attempt.to_json() for attempt in attempts]
+        summary = format_repair_summary(attempts, terminal or options.yes)
+        console.report(document, [*format_diagnosis(diagnosis, kbpg), *summary])
+    raise typer.Exit(int(diagnosis.exit_code))
 
 
 # --- Findings ---
@@ -110,18 +132,6 @@ def open_session_and_diagnose(
             session,
             diagnose_cluster(session.context, session.hosts, session.unreachable, LOG_READ_TIMEOUT, observer),
         )
-
-
-def show_diagnosis(options: Options) -> int:
-    """Print the findings and return the exit code: 0 healthy, 1 critical, 3 warnings only."""
-    with Console.from_options(options) as console:
-        early = EarlyFindings(partial(_log_early_finding, options, console))
-        observer = None if options.json else early.examine
-        with open_session_and_diagnose(options, console, "diagnose", observer) as (session, found):
-            diagnosis = found.filter_by_hosts(options.limit) if options.limit else found
-        kbpg = found.snapshot.kbpg_command if found.snapshot else "kbpg"
-        console.report(diagnosis_to_json(diagnosis, session.unreachable), format_diagnosis(diagnosis, kbpg))
-    return int(diagnosis.exit_code)
 
 
 def _log_early_finding(options: Options, console: Console, finding: Finding) -> None:
@@ -232,33 +242,11 @@ def format_repair_attempt(attempt: RepairAttempt) -> list[Line]:
     return lines
 
 
-def repair_findings(options: Options) -> int:
-    """Run the safe repairs. Return the exit code for what remains: 0 healthy, 1 critical, 3 warnings only."""
-    options.patience = CONNECT_DEADLINE
-    options.slow_login_timeout = DIAGNOSIS_PATIENCE.silence
-    terminal = sys.stdin.isatty()
-    with Console.from_options(options) as console:
-        progress = StepPrinter(console)
-        console.show_spinner("connecting to the hosts")
-        with open_cli_session(options, console, "diagnose --repair", REPAIR_NEEDS) as session:
-            console.show_spinner("reading the hosts")
-            guide = ConsoleRepairPrompter(console, options, terminal=terminal)
-            diagnosis, attempts = _create_repair_loop(session, options, progress, guide).run()
-        kbpg = diagnosis.snapshot.kbpg_command if diagnosis.snapshot else "kbpg"
-        document = diagnosis_to_json(diagnosis, session.unreachable)
-        document["repairs"] = [attempt.to_json() for attempt in attempts]
-        summary = format_repair_summary(attempts, terminal or options.yes)
-        console.report(document, [*format_diagnosis(diagnosis, kbpg), *summary])
-    return int(diagnosis.exit_code)
-
-
 def _create_repair_loop(
-    session: Session, options: Options, progress: StepPrinter, guide: ConsoleRepairPrompter
+    session: Session, options: Options, console: Console, guide: ConsoleRepairPrompter
 ) -> RepairLoop:
-    runtime = make_cluster_runtime(
-        session.context, session.hosts, session.controller, progress.report_progress
-    )
-    bench = RepairContext(runtime, progress, all_steps(options.capabilities))
+    runtime = runtime_for_session(session, console)
+    bench = RepairContext(runtime, StepPrinter(console), all_steps(options.capabilities))
 
     def run_checks() -> Diagnosis:
         found = diagnose_cluster(session.context, session.hosts, session.unreachable)

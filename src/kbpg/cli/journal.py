@@ -12,15 +12,13 @@ import typer
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group, split_host_names
-from kbpg.cli.output import format_count, format_table
+from kbpg.cli.output import format_count, format_table, shorten_command
 from kbpg.common.errors import KbpgError, UsageError
 from kbpg.engine import journal
 from kbpg.engine.journal import JournalEntry, RunRecord, matching_runs
 from kbpg.engine.needs import NO_SESSION
 from kbpg.engine.options import Options
 
-MAX_COMMAND_LENGTH = 160
-"""Characters of a command that are shown without -v."""
 SERVICE_REQUEST_PREFIXES = frozenset(("SQL", "PgBouncer", "Raft", "etcd", "POST", "PUT", "PATCH", "DELETE"))
 """First words of entries that are requests to a service rather than shell commands."""
 MAX_COMMAND_LINE_WIDTH = 60
@@ -79,7 +77,7 @@ def _format_run_list(found: list[RunRecord], names: list[str]) -> list[Line]:
         row = (
             _short_run_name(record, names),
             _format_user(record),
-            _truncate(_format_command_line(record), MAX_COMMAND_LINE_WIDTH),
+            shorten_command(_format_command_line(record), MAX_COMMAND_LINE_WIDTH),
             hosts,
             str(record.modifying_command_count),
             _format_exit_status(record, briefly=True),
@@ -142,14 +140,14 @@ def _format_run_header(record: RunRecord) -> list[Line]:
     return lines
 
 
-def _format_entries(record: RunRecord, longest: int | None) -> list[Line]:
+def _format_entries(record: RunRecord, *, whole: bool) -> list[Line]:
     width = max((len(entry.host) for entry in record.entries), default=0)
     lines = []
     for entry in record.entries:
         status = f"exit {entry.status}" if isinstance(entry.status, int) else entry.status
         ended = "" if entry.status == 0 else f"  → {_collapse_whitespace(status)}"
         text = _format_entry_command(entry.command)
-        shown = text if longest is None else _truncate(text, longest)
+        shown = text if whole else shorten_command(text)
         head = (
             f"{entry.time:%H:%M:%S.%f}"[:-3]
             + f"  {_collapse_whitespace(entry.host):<{width}}  {entry.seconds:7.2f} s"
@@ -167,11 +165,6 @@ def _format_entry_command(command: tuple[str, ...]) -> str:
 
 def _collapse_whitespace(text: str) -> str:
     return " ".join(text.split())
-
-
-def _truncate(text: str, longest: int) -> str:
-    text = _collapse_whitespace(text)
-    return text if len(text) <= longest else f"{text[:longest]} …"
 
 
 def _run_to_json(record: RunRecord) -> dict[str, Any]:
@@ -283,8 +276,7 @@ def show(
     except journal.UnreadableJournal as problem:
         raise KbpgError(str(problem)) from problem
     kept = record.filter_entries(hosts, acts=changes)
-    longest = None if options.verbose else MAX_COMMAND_LENGTH
-    lines = [*_format_run_header(record), Line(), *_format_entries(kept, longest)]
+    lines = [*_format_run_header(record), Line(), *_format_entries(kept, whole=bool(options.verbose))]
     if omitted := len(record.entries) - len(kept.entries):
         lines.append(Line(f"{format_count(omitted, 'command')} not shown", Style.QUIET))
     document = {**_run_to_json(record.filter_entries(hosts)), "entries": [*map(_entry_to_json, kept.entries)]}

@@ -13,6 +13,10 @@ import typer
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.common.errors import KbpgError
+from kbpg.drills.lab import lab
+from kbpg.drills.lab.docker import parse_subnet
+from kbpg.drills.lab.profiles import profile_named
+from kbpg.drills.lab.standby import add_standby_site
 from kbpg.engine.needs import NO_SESSION
 from kbpg.inventory.consensus import NewConsensus
 
@@ -53,13 +57,7 @@ def up(
     ] = False,
 ) -> None:
     """Start five hosts as containers and write an inventory for them."""
-    from kbpg.drills.lab import lab
-    from kbpg.drills.lab.docker import parse_subnet
-    from kbpg.drills.lab.profiles import profile_named
-
     if standby:
-        from kbpg.drills.lab.standby import add_standby_site
-
         commands = (f"kbpg -i {each} apply-all" for each in add_standby_site(directory, _print_progress))
         _print_progress(f"the second site is up; try: {' && '.join(commands)}")
         return
@@ -80,8 +78,6 @@ def up(
 @declares(NO_SESSION)
 def down(directory: Directory = DEFAULT_DIRECTORY) -> None:
     """Remove the hosts with all their data, and the inventory."""
-    from kbpg.drills.lab import lab
-
     lab.down(directory, report=_print_progress)
     _print_progress("the lab is down")
 
@@ -90,8 +86,6 @@ def down(directory: Directory = DEFAULT_DIRECTORY) -> None:
 @declares(NO_SESSION)
 def status(ctx: typer.Context, directory: Directory = DEFAULT_DIRECTORY) -> None:
     """Show which hosts are running, and which base images are stand-ins."""
-    from kbpg.drills.lab import lab
-
     found = lab.status(directory)
     if ctx.obj.json:
         typer.echo(
@@ -120,8 +114,6 @@ def ssh(
     directory: Directory = DEFAULT_DIRECTORY,
 ) -> None:
     """Log in to a host as root, or run a command there."""
-    from kbpg.drills.lab import lab
-
     found = lab.require_running_host(directory, host)
     try:
         os.execvp("ssh", lab.ssh_arguments(directory, found.address, command or []))  # noqa: S606

@@ -400,6 +400,11 @@ def outcomes_to_json(found: Iterable[ResourceOutcome]) -> list[dict[str, Any]]:
 MAX_COMMAND_LENGTH = 160
 
 
+def shorten_command(command: str, longest: int = MAX_COMMAND_LENGTH) -> str:
+    text = " ".join(command.split())
+    return text if len(text) <= longest else f"{text[:longest]} …"
+
+
 class StepPrinter:
     """A listener that prints a line for each finished step, and its changes."""
 
@@ -444,8 +449,7 @@ class StepPrinter:
     def report_command(self, host: str, command: str, status: int | str, seconds: float) -> None:
         """Print a command that ran (`-v`). Long commands are truncated; the journal has the full text."""
         ended = "" if status == 0 else f", {f'exit {status}' if isinstance(status, int) else status}"
-        shown = " ".join(command.split())
-        shown = shown if len(shown) <= MAX_COMMAND_LENGTH else f"{shown[:MAX_COMMAND_LENGTH]} …"
+        shown = shorten_command(command)
         self._console.log([Line(f"  {host} $ {shown}  {seconds:.2f} s{ended}", Style.QUIET)])
 
     def _print_buffered_changes(self) -> None:

@@ -242,10 +242,7 @@ def _show_status_once(console: Console, session: Session, options: Options, page
         status = _collect_status_with_full_timeout(session, options)
     if page:
         _write_page(page, _render_page(status, (), options))
-    if options.json:
-        console.print_json(status_to_json(status))
-    else:
-        console.print_result(format_status_screen(status))
+    console.report(status_to_json(status), format_status_screen(status))
     if page:
         _add_sections_to_page(page, status, session, options)
     return int(Exit.OK if status.health.state.is_serving else Exit.FAILED)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 import json
 from typing import Annotated
 
@@ -10,8 +11,13 @@ import typer
 from kbpg.cli.console import print_unmasked
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
+from kbpg.cli.session import read_context
 from kbpg.common.errors import UsageError
+from kbpg.credentials.model import role_password_name
 from kbpg.engine.needs import NO_SESSION
+from kbpg.inventory.access_rules import access_of, default_database
+from kbpg.services.connection_strings import FAST_DETECTION_FORMATS, FORMATS, Endpoint, UriKind
+from kbpg.services.kubernetes_secret import format_secret
 
 app = command_group()
 
@@ -72,12 +78,6 @@ def uri(
 
     By default it is the application's, as a libpq URI.
     """
-    from kbpg.cli.session import read_context
-    from kbpg.credentials.model import role_password_name
-    from kbpg.inventory.access_rules import access_of, default_database
-    from kbpg.services.connection_strings import FORMATS, Endpoint, UriKind
-    from kbpg.services.kubernetes_secret import format_secret
-
     if direct and (pooled or read_only):
         raise UsageError(f"--direct and --{'pooled' if pooled else 'read-only'} cannot be combined")
     if read_only:
@@ -130,8 +130,6 @@ def uri(
 
 def require_format(form: str, fast_detection: bool) -> None:
     """Raise `UsageError` if the format is unknown, or cannot express the requested timeouts."""
-    from kbpg.services.connection_strings import FAST_DETECTION_FORMATS, FORMATS
-
     require_one_of("format", form, tuple(FORMATS))
     if fast_detection and form not in FAST_DETECTION_FORMATS:
         raise UsageError(
@@ -141,8 +139,6 @@ def require_format(form: str, fast_detection: bool) -> None:
 
 
 def require_one_of(what: str, name: str | None, names: tuple[str, ...]) -> None:
-    import difflib
-
     if name is not None and name not in names:
         close = difflib.get_close_matches(name, names, n=1)
         guess = f", did you mean {close[0]}?" if close else ""

@@ -2,26 +2,26 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterator
+import signal
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated
 
 import typer
 
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
+from kbpg.cli.report.acceptance import OUTCOME_SYMBOLS, Document, build_report, seconds, summarize_results
+from kbpg.cli.report.files import prepare_report_directory, write_report_files
+from kbpg.cli.session import UserInteraction, open_session
+from kbpg.cli.session.threads import interrupt_handler
+from kbpg.cli.session_setup import warning_printer
 from kbpg.credentials.model import SERVICE_SECRETS
+from kbpg.drills.measurements import load_measurements_by_fault
 from kbpg.engine.needs import Access, Needs, Situation
-
-if TYPE_CHECKING:
-    from kbpg.engine.options import Options
-
-
-Document = dict[str, Any]
-
+from kbpg.engine.options import Options
+from kbpg.health.acceptance import run as acceptance
 
 app = command_group()
 
@@ -32,7 +32,7 @@ VALIDATE_NEEDS = Needs(Access.TEST, runs_despite={Situation.UNREACHABLE_HOST}, s
 @declares(VALIDATE_NEEDS)
 def validate(
     ctx: typer.Context,
-    report: Annotated[
+    directory: Annotated[
         Path | None,
         typer.Option(
             "--report", metavar="DIR", help="Write report.md, report.html, report.json and junit.xml there."
@@ -43,18 +43,7 @@ def validate(
 
     Creates a test table and drops it afterwards. Exit code 0: all passed; 1: a test failed.
     """
-    raise typer.Exit(run_acceptance_tests(ctx.obj, report))
-
-
-def run_acceptance_tests(options: Options, directory: Path | None) -> int:
-    """Run the tests, print the results, write the report and return the exit code. Raises `InputError`."""
-    from kbpg.cli.report.acceptance import build_report
-    from kbpg.cli.report.files import prepare_report_directory, write_report_files
-    from kbpg.cli.session import UserInteraction, open_session
-    from kbpg.cli.session_setup import warning_printer
-    from kbpg.drills.measurements import load_measurements_by_fault
-    from kbpg.health.acceptance.run import validate
-
+    options: Options = ctx.obj
     if directory is not None:
         prepare_report_directory(directory)
     with Console.from_options(options) as console:
@@ -66,9 +55,10 @@ def run_acceptance_tests(options: Options, directory: Path | None) -> int:
                 VALIDATE_NEEDS,
                 UserInteraction(console.prompter, warning_printer(console)),
             ) as session,
-            _keep_connections_on_interrupt(),
+            # Ctrl-C must leave the connections open, which are needed to drop the test table
+            interrupt_handler(signal.default_int_handler),
         ):
-            found = validate(
+            found = acceptance.validate(
                 session.context, session.found, session.hosts, session.unreachable, console.show_spinner
             )
         subject = found.subject
@@ -81,29 +71,11 @@ def run_acceptance_tests(options: Options, directory: Path | None) -> int:
         document = build_report(found, drills)
         written = write_report_files(directory, document) if directory is not None else []
         console.report(document, format_results(document, written))
-    return int(found.exit_code)
-
-
-@contextlib.contextmanager
-def _keep_connections_on_interrupt() -> Iterator[None]:
-    """Let Ctrl-C stop the checks but keep the connections open, which are needed to drop the test table."""
-    import signal
-    import threading
-
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGINT, before)
+    raise typer.Exit(int(found.exit_code))
 
 
 def format_results(document: Document, written: list[Path]) -> list[Line]:
     """Return the checks by group, the evidence for those that failed, and a summary."""
-    from kbpg.cli.report.acceptance import summarize_results
-
     style = Style.GOOD if document["passed"] else Style.BAD
     leader = document["topology"]["leader"]
     lines = [
@@ -121,8 +93,6 @@ def format_results(document: Document, written: list[Path]) -> list[Line]:
 
 
 def _format_check_result(check: Document, width: int) -> list[Line]:
-    from kbpg.cli.report.acceptance import OUTCOME_SYMBOLS, seconds
-
     styles = {"passed": Style.PLAIN, "failed": Style.BAD, "skipped": Style.QUIET}
     head = f"  {OUTCOME_SYMBOLS[check['outcome']]} {check['title']:<{width}}"
     text = f"{head}  {seconds(check['seconds']):>7}  {check['summary']}"

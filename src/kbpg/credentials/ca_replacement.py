@@ -22,11 +22,11 @@ from kbpg.credentials.certificate_store import CA_FILE, FORMER_CA_FILE, NEW_CA_K
 from kbpg.credentials.certificates.issuing import certificate_pem, create_ca_certificate, key_pem, new_key
 from kbpg.credentials.certificates.parsing import (
     PrivateKey,
-    UnusablePemError,
     certificate_for_key,
     key_matches_certificate,
-    parse_certificates,
+    naming_file,
     parse_private_key,
+    read_certificates,
 )
 
 CA_KEY_FILE = "ca.key"
@@ -41,10 +41,8 @@ def add_new_ca(directory: Path, pki: Pki, cluster: str) -> None:
 
 
 def load_new_ca(directory: Path, key_file: str = NEW_CA_KEY_FILE) -> tuple[x509.Certificate, PrivateKey]:
-    try:
+    with naming_file(directory / key_file):
         key = parse_private_key(read_file(directory / key_file, follow=False))
-    except UnusablePemError as error:
-        raise CredentialsError(f"{directory / key_file}: {error}") from None
     certificate = certificate_for_key(_read_certificates(directory, CA_FILE), key)
     if not key_matches_certificate(key, certificate):
         raise CredentialsError(
@@ -76,10 +74,7 @@ def forget_former_ca(directory: Path) -> None:
 
 
 def _read_certificates(directory: Path, name: str) -> list[x509.Certificate]:
-    try:
-        return parse_certificates(read_file(directory / name, follow=False).reveal().encode())
-    except UnusablePemError as error:
-        raise CredentialsError(f"{directory / name}: {error}") from error
+    return read_certificates(directory / name, follow=False)
 
 
 def _write(directory: Path, name: str, content: bytes) -> None:

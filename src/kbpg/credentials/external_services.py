@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import ssl
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property
@@ -15,10 +13,10 @@ from kbpg.credentials.certificate_store import LeafCertificate, read_file
 from kbpg.credentials.certificates.handshake import DEFAULT_VERIFY_FLAGS, load_into_ssl_context
 from kbpg.credentials.certificates.issuing import certificate_pem
 from kbpg.credentials.certificates.parsing import (
-    UnusablePemError,
     key_matches_certificate,
-    parse_certificates,
+    naming_file,
     parse_private_key,
+    read_certificates,
     sort_chain,
 )
 from kbpg.inventory.model import Inventory
@@ -40,14 +38,6 @@ class ExternalCertificates:
         if self.client:
             load_into_ssl_context(context, self.client)
         return context
-
-
-@contextmanager
-def _naming(path: Path) -> Iterator[None]:
-    try:
-        yield
-    except UnusablePemError as error:
-        raise CredentialsError(f"{path}: {error}") from None
 
 
 def load_etcd_certificates(inventory: Inventory, *, lenient: bool = False) -> ExternalCertificates | None:
@@ -72,19 +62,17 @@ def load_external_certificates(
     lenient: bool = False,
 ) -> ExternalCertificates:
     """Read the files that the inventory names. Raises `CredentialsError`."""
-    with _naming(ca_path := inventory.resolve_path(ca_file)):
-        roots = parse_certificates(read_file(ca_path, follow=True, kind=".crt").reveal().encode())
+    ca_path = inventory.resolve_path(ca_file)
+    roots = read_certificates(ca_path, follow=True)
     ca = b"".join(map(certificate_pem, roots))
     expiry = [(ca_path, max(r.not_valid_after_utc for r in roots))]
     if not (certificate_file and key_file):
         return ExternalCertificates(ca, None, tuple(expiry))
-    with _naming(key_path := inventory.resolve_path(key_file)):
+    with naming_file(key_path := inventory.resolve_path(key_file)):
         key = read_file(key_path, follow=True, exposed={} if lenient else None, kind=".key")
         private = parse_private_key(key)
-    with _naming(path := inventory.resolve_path(certificate_file)):
-        chain = sort_chain(
-            parse_certificates(read_file(path, follow=True, kind=".crt").reveal().encode()), private
-        )
+    path = inventory.resolve_path(certificate_file)
+    chain = sort_chain(read_certificates(path, follow=True), private)
     if not key_matches_certificate(private, chain[0]):
         raise CredentialsError(f"{path}: the certificate does not match the key in {key_path}")
     client = LeafCertificate(b"".join(map(certificate_pem, chain)), key)

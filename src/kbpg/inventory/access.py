@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Annotated, ClassVar, Literal
 
-from pydantic import AfterValidator, Field, PrivateAttr, WithJsonSchema
+from pydantic import AfterValidator, Field, PrivateAttr
 
 from kbpg.inventory.document import format_value
 from kbpg.inventory.hba import parse_record
 from kbpg.inventory.types import (
+    STRING_SCHEMA,
     EmptyList,
     Endpoint,
     Identifier,
@@ -42,10 +43,9 @@ def _validate_line(value: str) -> str:
     return str(parse_record(value))
 
 
-_TEXT = WithJsonSchema({"type": "string"})
-UserDn = Annotated[Text, AfterValidator(_validate_user_dn), _TEXT]
-Server = Annotated[Endpoint, AfterValidator(_validate_server), _TEXT]
-HbaLine = Annotated[Text, AfterValidator(_validate_line), _TEXT]
+UserDn = Annotated[Text, AfterValidator(_validate_user_dn), STRING_SCHEMA]
+Server = Annotated[Endpoint, AfterValidator(_validate_server), STRING_SCHEMA]
+HbaLine = Annotated[Text, AfterValidator(_validate_line), STRING_SCHEMA]
 
 
 class RoleAccess(Section):

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from typing import Annotated
 
-from pydantic import AfterValidator, Field, WithJsonSchema
+from pydantic import AfterValidator, Field
 
-from kbpg.inventory.types import HostName, LocalPath, Section, Text
+from kbpg.inventory.types import STRING_SCHEMA, HostName, LocalPath, Section, Text
 
 _WORD = r"[\w.~+%:/-]+"
 _URL = rf"https?://[\w.-]+(:\d+)?(/|/{_WORD})?"
@@ -26,7 +26,7 @@ class AptSource(Section):
     """A signed [apt source](extensions.md#other-apt-sources) for the Patroni image."""
 
     name: HostName = Field(description="a name of your choice")
-    deb: Annotated[Text, AfterValidator(_validate_source_line), WithJsonSchema({"type": "string"})] = Field(
+    deb: Annotated[Text, AfterValidator(_validate_source_line), STRING_SCHEMA] = Field(
         description="URL, suite and components as in sources.list; CODENAME is the base image's Debian release, and "
         "MAJOR is PostgreSQL's major version"
     )

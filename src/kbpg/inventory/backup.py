@@ -12,6 +12,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, WithJsonSchema
 from kbpg.common.units import DAY, HOUR
 from kbpg.inventory.document import format_value
 from kbpg.inventory.types import (
+    STRING_SCHEMA,
     Duration,
     EmptyList,
     Endpoint,
@@ -20,6 +21,7 @@ from kbpg.inventory.types import (
     LocalPath,
     Section,
     Text,
+    matching,
 )
 
 MAX_INTERVAL = 3650 * DAY
@@ -35,13 +37,6 @@ def _validate_directory(value: str) -> str:
             "expected an absolute path of letters, digits and . _ - (no spaces, no .., no trailing /), "
             f"got {format_value(value)}"
         )
-    return value
-
-
-def _validate_storage_name(value: str) -> str:
-    """Validate the name of a bucket, region or storage account."""
-    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]*", value):
-        raise ValueError(f"expected a name of letters, digits and . _ -, got {format_value(value)}")
     return value
 
 
@@ -72,7 +67,9 @@ Directory = Annotated[
     AfterValidator(_validate_directory),
     WithJsonSchema({"type": "string", "pattern": "^(/[A-Za-z0-9._-]+)+$"}),
 ]
-StoreName = Annotated[Text, AfterValidator(_validate_storage_name), WithJsonSchema({"type": "string"})]
+StoreName = Annotated[
+    Text, matching(r"[A-Za-z0-9][A-Za-z0-9._-]*", "a name of letters, digits and . _ -"), STRING_SCHEMA
+]
 StorePort = Annotated[int, Field(ge=1, le=65535)]
 _TIME_SCHEMA = {"type": "string", "pattern": "^([01]?[0-9]|2[0-3]):[0-5][0-9]$"}
 Times = Annotated[

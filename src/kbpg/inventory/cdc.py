@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from typing import Annotated
 
-from pydantic import AfterValidator, Field, WithJsonSchema
+from pydantic import AfterValidator, Field
 
 from kbpg.inventory.document import format_value, validate_printable
-from kbpg.inventory.types import EmptyList, Identifier, Section, Text
+from kbpg.inventory.types import STRING_SCHEMA, EmptyList, Identifier, Section, Text, matching
 
 
 def _validate_table_name(value: str) -> str:
@@ -20,14 +20,10 @@ def _validate_table_name(value: str) -> str:
     return value
 
 
-def _validate_plugin_name(value: str) -> str:
-    if not re.fullmatch(r"[a-z][a-z0-9_]{0,62}", value):
-        raise ValueError(f"expected the name of an output plugin such as pgoutput, got {format_value(value)}")
-    return value
-
-
-TableName = Annotated[Text, AfterValidator(_validate_table_name), WithJsonSchema({"type": "string"})]
-PluginName = Annotated[Text, AfterValidator(_validate_plugin_name), WithJsonSchema({"type": "string"})]
+TableName = Annotated[Text, AfterValidator(_validate_table_name), STRING_SCHEMA]
+PluginName = Annotated[
+    Text, matching(r"[a-z][a-z0-9_]{0,62}", "the name of an output plugin such as pgoutput"), STRING_SCHEMA
+]
 
 
 class Publication(Section):

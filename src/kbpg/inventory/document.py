@@ -527,25 +527,10 @@ def _validate_fingerprint(value: Any) -> str:
     )
 
 
-def validate_version(value: str) -> str:
-    if not re.fullmatch(r"(0|[1-9]\d{0,4})(\.(0|[1-9]\d{0,4})){2}", value, re.ASCII):
-        raise ValueError(f"expected a full version such as 4.1.5, got {format_value(value)}")
-    return value
-
-
 def reject_numeric_version(value: Any) -> Any:
     """Reject a version with only two components, which YAML reads as a number."""
     if isinstance(value, (int, float)):
         raise ValueError("expected a full version such as 4.1.5, got a number")  # noqa: TRY004
-    return value
-
-
-def validate_python_version(value: str) -> str:
-    """Accept Python 3.11 to 3.14, for which all of Patroni's dependencies have wheels."""
-    if value not in {"3.11", "3.12", "3.13", "3.14"}:
-        raise ValueError(
-            f'expected a Python version such as "3.12" (3.11 to 3.14), got {format_value(value)}'
-        )
     return value
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import difflib
 import math
-import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal
@@ -57,6 +56,7 @@ from kbpg.inventory.types import (
     LOOPBACK,
     MAX_SESSION_TIMEOUT,
     METRICS_ROLE,
+    STRING_SCHEMA,
     Duration,
     EmptyList,
     Identifier,
@@ -64,6 +64,7 @@ from kbpg.inventory.types import (
     LocalPath,
     Section,
     Text,
+    matching,
 )
 
 # --- Additional databases and roles ---
@@ -75,13 +76,6 @@ def _validate_grant_target(value: str) -> str:
         raise ValueError(f"expected a database or DATABASE.SCHEMA, got {format_value(value)}")
     for part in parts:
         document.validate_identifier(part)
-    return value
-
-
-def _validate_group_name(value: str) -> str:
-    """Validate a role name in `member_of`. It may start with pg_; rules/roles.py lists those allowed."""
-    if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", value):
-        raise ValueError(f"expected the name of a role, got {format_value(value)}")
     return value
 
 
@@ -112,8 +106,9 @@ ICU_PREFIX = "icu:"
 PLACEHOLDER_NAME_PREFIX = "unnamed_entry_of_"
 """Prefix of the placeholder name for an entry without a valid name, so that the rest can still be validated."""
 
-Target = Annotated[Text, AfterValidator(_validate_grant_target), WithJsonSchema({"type": "string"})]
-Group = Annotated[Text, AfterValidator(_validate_group_name), WithJsonSchema({"type": "string"})]
+Target = Annotated[Text, AfterValidator(_validate_grant_target), STRING_SCHEMA]
+Group = Annotated[Text, matching(r"[a-z_][a-z0-9_]{0,62}", "the name of a role"), STRING_SCHEMA]
+"""A role in `member_of`. It may start with pg_; rules/roles.py lists those allowed."""
 Access = Literal["none", "connect", "read", "write", "create"]
 Setting = str | int | float | bool | tuple[str, ...] | None
 """A setting's value in the inventory; null resets the setting."""

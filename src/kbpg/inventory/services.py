@@ -24,6 +24,7 @@ from kbpg.inventory.pooler_processes import (
 )
 from kbpg.inventory.types import (
     MAX_SESSION_TIMEOUT,
+    STRING_SCHEMA,
     Address,
     BaseDir,
     BooleanOrAuto,
@@ -43,6 +44,7 @@ from kbpg.inventory.types import (
     Section,
     Size,
     Text,
+    matching,
     normalize_parameter_units,
 )
 from kbpg.inventory.types import Network as ClientNetwork
@@ -71,9 +73,9 @@ def _validate_package_name(value: str) -> str:
     return value
 
 
-PackageName = Annotated[Text, AfterValidator(_validate_package_name), WithJsonSchema({"type": "string"})]
-ArgumentName = Annotated[str, AfterValidator(_validate_build_arg_name), WithJsonSchema({"type": "string"})]
-Network = Annotated[Text, AfterValidator(_validate_docker_network), WithJsonSchema({"type": "string"})]
+PackageName = Annotated[Text, AfterValidator(_validate_package_name), STRING_SCHEMA]
+ArgumentName = Annotated[str, AfterValidator(_validate_build_arg_name), STRING_SCHEMA]
+Network = Annotated[Text, AfterValidator(_validate_docker_network), STRING_SCHEMA]
 Builder = Literal["auto", "controller", "first_db"]
 ManagedOrReport = Literal["managed", "report"]
 ManagedOrOff = Literal["managed", "off"]
@@ -455,7 +457,7 @@ def _validate_setting_name(value: str) -> str:
     return value
 
 
-SettingName = Annotated[Text, AfterValidator(_validate_setting_name), WithJsonSchema({"type": "string"})]
+SettingName = Annotated[Text, AfterValidator(_validate_setting_name), STRING_SCHEMA]
 
 
 def validate_parameter_value(value: Any) -> Parameter:
@@ -494,7 +496,7 @@ Balance = Literal["leastconn", "roundrobin", "source"]
 Isolation = Literal["idle", "strict"]
 
 Parameters = dict[
-    Annotated[str, PlainValidator(validate_parameter_name), WithJsonSchema({"type": "string"})],
+    Annotated[str, PlainValidator(validate_parameter_name), STRING_SCHEMA],
     Annotated[
         Parameter,
         PlainValidator(validate_parameter_value),
@@ -506,23 +508,17 @@ Parameters = dict[
 MAJOR_PLACEHOLDER = "MAJOR"
 
 
-def _validate_extension_name(value: str) -> str:
-    if not re.fullmatch(r"[a-z][a-z0-9_-]{0,62}", value):
-        raise ValueError(
-            f"expected the name of an extension such as pg_trgm or uuid-ossp, got {format_value(value)}"
-        )
-    return value
-
-
 def _validate_versioned_package_name(value: str) -> str:
     _validate_package_name(value.replace(MAJOR_PLACEHOLDER, "16"))
     return value
 
 
-Extension = Annotated[Text, AfterValidator(_validate_extension_name), WithJsonSchema({"type": "string"})]
-VersionedPackageName = Annotated[
-    Text, AfterValidator(_validate_versioned_package_name), WithJsonSchema({"type": "string"})
+Extension = Annotated[
+    Text,
+    matching(r"[a-z][a-z0-9_-]{0,62}", "the name of an extension such as pg_trgm or uuid-ossp"),
+    STRING_SCHEMA,
 ]
+VersionedPackageName = Annotated[Text, AfterValidator(_validate_versioned_package_name), STRING_SCHEMA]
 
 
 class ExtensionPackage(Section):

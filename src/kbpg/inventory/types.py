@@ -158,8 +158,8 @@ def _strip_digit_underscores(text: str) -> str:
 # --- Annotated types ---
 
 
-_TEXT = {"type": "string"}
-_FINGERPRINT = {**_TEXT, "pattern": "^SHA256:[A-Za-z0-9+/]{43}$"}
+STRING_SCHEMA = WithJsonSchema({"type": "string"})
+_FINGERPRINT = {"type": "string", "pattern": "^SHA256:[A-Za-z0-9+/]{43}$"}
 
 
 def _coerce_size(value: Any) -> Any:
@@ -212,6 +212,17 @@ def none_to_empty_tuple(value: Any) -> Any:
     return () if value is None else value
 
 
+def matching(pattern: str, expected: str) -> AfterValidator:
+    """Return a validator for text that must match `pattern`, which `expected` describes."""
+
+    def validate(value: str) -> str:
+        if not re.fullmatch(pattern, value):
+            raise ValueError(f"expected {expected}, got {format_value(value)}")
+        return value
+
+    return AfterValidator(validate)
+
+
 def _string_schema(pattern: str, **more: int) -> WithJsonSchema:
     return WithJsonSchema({"type": "string", "pattern": pattern, **more})
 
@@ -224,7 +235,7 @@ EmptyList = BeforeValidator(none_to_empty_tuple)
 Text = Annotated[
     str, BeforeValidator(document.validate_text), WithJsonSchema({"type": "string", "minLength": 1})
 ]
-FreeText = Annotated[str, BeforeValidator(document.validate_text_or_empty), WithJsonSchema(_TEXT)]
+FreeText = Annotated[str, BeforeValidator(document.validate_text_or_empty), STRING_SCHEMA]
 Identifier = Annotated[
     Text,
     AfterValidator(document.validate_identifier),
@@ -241,16 +252,16 @@ HostName = Annotated[
 Address = Annotated[
     Text, AfterValidator(document.validate_address), WithJsonSchema({"type": "string", "format": "ipv4"})
 ]
-Endpoint = Annotated[Text, AfterValidator(document.validate_endpoint), WithJsonSchema(_TEXT)]
-OutsideEndpoint = Annotated[Text, AfterValidator(document.validate_client_endpoint), WithJsonSchema(_TEXT)]
+Endpoint = Annotated[Text, AfterValidator(document.validate_endpoint), STRING_SCHEMA]
+OutsideEndpoint = Annotated[Text, AfterValidator(document.validate_client_endpoint), STRING_SCHEMA]
 BaseDir = Annotated[Text, AfterValidator(document.validate_base_dir), _string_schema("^(/[A-Za-z0-9._-]+)+$")]
-LocalPath = Annotated[Text, AfterValidator(document.validate_local_path), WithJsonSchema(_TEXT)]
+LocalPath = Annotated[Text, AfterValidator(document.validate_local_path), STRING_SCHEMA]
 UserName = Annotated[
     Text,
     AfterValidator(document.validate_login_name),
     _string_schema("^[A-Za-z0-9_][A-Za-z0-9_.-]*$", maxLength=32),
 ]
-JumpHost = Annotated[Text, AfterValidator(document.validate_jump_host), WithJsonSchema(_TEXT)]
+JumpHost = Annotated[Text, AfterValidator(document.validate_jump_host), STRING_SCHEMA]
 Fingerprints = Annotated[
     tuple[str, ...],
     BeforeValidator(document.validate_fingerprints),
@@ -259,14 +270,17 @@ Fingerprints = Annotated[
 """One fingerprint or a list of them, as a tuple."""
 Release = Annotated[
     Text,
-    AfterValidator(document.validate_version),
+    matching(r"(0|[1-9][0-9]{0,4})(\.(0|[1-9][0-9]{0,4})){2}", "a full version such as 4.1.5"),
     BeforeValidator(document.reject_numeric_version),
     _string_schema(r"^[0-9]+\.[0-9]+\.[0-9]+$"),
 ]
 PythonRelease = Annotated[
-    Text, AfterValidator(document.validate_python_version), _string_schema(r"^3\.1[1-4]$")
+    Text,
+    matching(r"3\.1[1-4]", 'a Python version such as "3.12" (3.11 to 3.14)'),
+    _string_schema(r"^3\.1[1-4]$"),
 ]
-Image = Annotated[Text, AfterValidator(document.validate_image_reference), WithJsonSchema(_TEXT)]
+"""The versions for which all of Patroni's dependencies have wheels."""
+Image = Annotated[Text, AfterValidator(document.validate_image_reference), STRING_SCHEMA]
 Port = Annotated[int, Field(ge=1024, le=65535)]
 SshPort = Annotated[int, Field(ge=1, le=65535)]
 Size = Annotated[
@@ -339,7 +353,7 @@ def _require_ipv4(value: str) -> str:
     return value
 
 
-Network = Annotated[Text, AfterValidator(validate_network), WithJsonSchema({"type": "string"})]
+Network = Annotated[Text, AfterValidator(validate_network), STRING_SCHEMA]
 IPv4Network = Annotated[Network, AfterValidator(_require_ipv4)]
 
 

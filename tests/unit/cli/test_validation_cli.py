@@ -56,7 +56,7 @@ def away(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Any]:
         }
         yield Session(context, found, {}, LocalHost(), NullRecorder(), lost)
 
-    monkeypatch.setattr("kbpg.cli.session.open_session", open_session)
+    monkeypatch.setattr("kbpg.cli.validate.open_session", open_session)
     return opened
 
 

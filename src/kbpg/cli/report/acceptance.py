@@ -12,7 +12,7 @@ from xml.etree import ElementTree as Tree
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from kbpg.cli.report.topology import build_narrow_diagram, build_wide_diagram
+from kbpg.cli.report.topology import build_diagrams
 from kbpg.cluster.assessment.state import MemberStatus
 from kbpg.common.secret import mask_json_strings
 from kbpg.common.version import kbpg_version
@@ -284,8 +284,13 @@ def _junit_count_attributes(checks: list[Document]) -> dict[str, str]:
 # --- Jinja environment for all reports ---
 
 
+def render_template(name: str, filters: Sequence[Callable[..., Any]], **variables: object) -> str:
+    escape = not name.endswith(".md.j2")
+    return _jinja_environment(escape, *filters).get_template(name).render(**variables)
+
+
 @functools.cache
-def jinja_environment(escape: bool, *filters: Callable[..., Any]) -> Environment:
+def _jinja_environment(escape: bool, *filters: Callable[..., Any]) -> Environment:
     """Return the Jinja environment; each filter is registered under its function's name."""
     found = Environment(
         loader=FileSystemLoader(templates_directory() / "report"),
@@ -309,23 +314,12 @@ NOT_MEASURED = "not measured yet"
 
 
 def render_html(document: Document) -> str:
-    drawings = {
-        "wide": build_wide_diagram(document["topology"]),
-        "tall": build_narrow_diagram(document["topology"]),
-    }
-    return (
-        jinja_environment(True, *FILTERS)
-        .get_template("report.html.j2")
-        .render(**_template_variables(document), drawings=drawings)
-    )
+    drawings = build_diagrams(document["topology"])
+    return render_template("report.html.j2", FILTERS, **_template_variables(document), drawings=drawings)
 
 
 def render_markdown(document: Document) -> str:
-    return (
-        jinja_environment(False, *FILTERS)
-        .get_template("report.md.j2")
-        .render(**_template_variables(document))
-    )
+    return render_template("report.md.j2", FILTERS, **_template_variables(document))
 
 
 def _template_variables(document: Document) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
-from kbpg.cli.report.acceptance import Document, cell, jinja_environment
+from kbpg.cli.report.acceptance import Document, cell, render_template
 from kbpg.cli.report.drill_chart import (
     NO_VALUE,
     build_charts,
@@ -168,14 +168,11 @@ FILTERS = (
 
 
 def render_html(document: Document) -> str:
-    template = jinja_environment(True, *FILTERS).get_template("drill.html.j2")
-    return template.render(**_template_variables(document), charts=build_charts)
+    return render_template("drill.html.j2", FILTERS, **_template_variables(document), charts=build_charts)
 
 
 def render_markdown(document: Document) -> str:
-    return (
-        jinja_environment(False, *FILTERS).get_template("drill.md.j2").render(**_template_variables(document))
-    )
+    return render_template("drill.md.j2", FILTERS, **_template_variables(document))
 
 
 def _template_variables(document: Document) -> dict[str, Any]:

@@ -7,9 +7,9 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from kbpg.cli.report.acceptance import jinja_environment
+from kbpg.cli.report.acceptance import render_template
 from kbpg.cli.report.page_sections import PageSection
-from kbpg.cli.report.topology import build_narrow_diagram, build_wide_diagram
+from kbpg.cli.report.topology import build_diagrams
 from kbpg.cluster.assessment.state import MemberStatus, ProxyStatus, format_replication_lag
 from kbpg.health.status import ClusterStatus
 from kbpg.services.templates import templates_directory
@@ -50,19 +50,17 @@ def render_html(
         "nodes": [_node_to_topology_entry(member, leader) for member in state.members],
         "proxies": [_proxy_to_topology_entry(proxy, leader) for proxy in state.proxies],
     }
-    return (
-        jinja_environment(True, format_replication_lag)
-        .get_template("status.html.j2")
-        .render(
-            status=status,
-            outlook=describe_outage_advice(status),
-            facts=facts,
-            every=seconds,
-            limit=seconds and stale_after_seconds(seconds),
-            load_script=load_script,
-            sections=sections,
-            drawings={"wide": build_wide_diagram(topology), "tall": build_narrow_diagram(topology)},
-        )
+    return render_template(
+        "status.html.j2",
+        [format_replication_lag],
+        status=status,
+        outlook=describe_outage_advice(status),
+        facts=facts,
+        every=seconds,
+        limit=seconds and stale_after_seconds(seconds),
+        load_script=load_script,
+        sections=sections,
+        drawings=build_diagrams(topology),
     )
 
 

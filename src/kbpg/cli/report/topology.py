@@ -72,6 +72,10 @@ class TopologyDiagram:
     nowhere_y: float
 
 
+def build_diagrams(topology: dict[str, Any]) -> dict[str, TopologyDiagram]:
+    return {"wide": build_wide_diagram(topology), "tall": build_narrow_diagram(topology)}
+
+
 def build_wide_diagram(topology: dict[str, Any]) -> TopologyDiagram:
     """Lay out the diagram in rows: applications, proxies, nodes, and replication lines below them."""
     nodes, proxies = topology["nodes"], topology["proxies"]

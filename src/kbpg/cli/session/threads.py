@@ -6,7 +6,8 @@ import contextlib
 import importlib
 import signal
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from types import FrameType
 from typing import TYPE_CHECKING
 
 from kbpg.common.parallel import Task, run_in_background
@@ -33,8 +34,7 @@ def start_preload_thread(preparation: Preparation, context: Context) -> Task[Non
     return run_in_background(preload)
 
 
-@contextlib.contextmanager
-def close_on_interrupt(hosts: Sequence[SshHost]) -> Iterator[None]:
+def close_on_interrupt(hosts: Sequence[SshHost]) -> contextlib.AbstractContextManager[None]:
     """Close the connections on Ctrl-C, so that threads waiting for a host finish and kbpg can exit."""
 
     def close_connections() -> None:
@@ -47,10 +47,15 @@ def close_on_interrupt(hosts: Sequence[SshHost]) -> Iterator[None]:
         signal.signal(signal.SIGINT, signal.default_int_handler)
         raise KeyboardInterrupt
 
+    return interrupt_handler(handle_sigint)
+
+
+@contextlib.contextmanager
+def interrupt_handler(handler: Callable[[int, FrameType | None], object]) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before = signal.signal(signal.SIGINT, handle_sigint)
+    before = signal.signal(signal.SIGINT, handler)
     try:
         yield
     finally:

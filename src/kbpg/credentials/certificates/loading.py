@@ -9,12 +9,11 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from kbpg.common.errors import CredentialsError
 from kbpg.common.secret import Secret
-from kbpg.credentials.certificate_store import FORMER_CA_FILE, Pki, load, read_file, required_alt_names
+from kbpg.credentials.certificate_store import FORMER_CA_FILE, Pki, load, required_alt_names
 from kbpg.credentials.certificates.cluster_ca import complete_pki
 from kbpg.credentials.certificates.issuing import certificate_pem
-from kbpg.credentials.certificates.parsing import UnusablePemError, parse_certificates
+from kbpg.credentials.certificates.parsing import read_certificates
 from kbpg.credentials.certificates.user_supplied import load_user_certificates
 
 if TYPE_CHECKING:
@@ -53,8 +52,5 @@ def pki_for_inventory(
 
 
 def _read_ldap_ca(path: Path) -> bytes:
-    try:
-        found = parse_certificates(read_file(path, follow=True, kind=".crt").reveal().encode())
-    except UnusablePemError as error:
-        raise CredentialsError(f"{path}: {error}", hint="correct access.ldap.ca_file") from error
+    found = read_certificates(path, follow=True, hint="correct access.ldap.ca_file")
     return b"".join(map(certificate_pem, found))

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import pairwise
+from pathlib import Path
 from typing import TypeVar
 
 from cryptography import x509
@@ -14,8 +17,9 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from kbpg.common.errors import CredentialsError
 from kbpg.common.secret import Secret
-from kbpg.credentials.certificate_store import SubjectAltNames
+from kbpg.credentials.certificate_store import SubjectAltNames, read_file
 
 PrivateKey = EllipticCurvePrivateKey | RSAPrivateKey
 """The key types that all services can use; SCRAM channel binding defines no hash for others (RFC 5929, 4.1)."""
@@ -54,6 +58,20 @@ def parse_certificates(pem: bytes) -> list[x509.Certificate]:
             ) from error
         raise UnusablePemError("could not read a certificate: expected PEM format") from error
     return found
+
+
+@contextmanager
+def naming_file(path: Path, hint: str | None = None) -> Iterator[None]:
+    try:
+        yield
+    except UnusablePemError as error:
+        raise CredentialsError(f"{path}: {error}", hint=hint) from None
+
+
+def read_certificates(path: Path, *, follow: bool, hint: str | None = None) -> list[x509.Certificate]:
+    """Raises `CredentialsError`, with `hint` if the file has no usable certificate."""
+    with naming_file(path, hint):
+        return parse_certificates(read_file(path, follow=follow, kind=".crt").reveal().encode())
 
 
 def parse_private_key(text: Secret) -> PrivateKey:
