@@ -9,7 +9,7 @@ pytestmark = pytest.mark.layout("backup")
 
 EXPECTED = {"outdated-files", "store-loss", "repository-down", "wal-switch", "failover", "repository-up"}
 LENGTH = 9
-LAST_SEED = 83148
+LAST_SEED = 117532
 """Where the search starts. If it becomes slow, put the seed that it finds here."""
 
 
