@@ -10,6 +10,8 @@ from tests.lab import snapshots
 from tests.lab.harness import Lab
 
 LAB_CONSENSUS = os.environ.get("KBPG_LAB_CONSENSUS", "etcd")
+TIMEOUT = 1800
+"""Seconds until a test counts as hung. On slow cores, installing a layout alone takes several minutes."""
 REUSABLE = pytest.StashKey[str | None]()
 """The layout of the running cluster, if the previous test left it intact."""
 
@@ -23,6 +25,8 @@ def layout_of(item):
 
 def pytest_itemcollected(item):
     item.add_marker("lab")
+    if not item.get_closest_marker("timeout"):
+        item.add_marker(pytest.mark.timeout(TIMEOUT))
     if item.path.parent == Path(__file__).with_name("benchmarks"):
         item.add_marker("benchmark")
 

@@ -104,7 +104,7 @@ class Lab:
             out, err = process.communicate(timeout=timeout)
         return CommandResult(process.returncode, out, err, time.monotonic() - started)
 
-    def apply(self, inventory: Path | None = None, timeout: float = 300) -> CommandResult:
+    def apply(self, inventory: Path | None = None, timeout: float = 900) -> CommandResult:
         ran = self.kbpg("apply-all", "--yes", inventory=inventory, timeout=timeout)
         assert ran.code == 0, ran.output
         return ran

@@ -18,7 +18,7 @@ def install(lab, roles, **sections):
     lab.edit(backup=BACKUP, **sections)
     lab.set("ports", postgresql=PORT)
     set_roles(lab, roles)
-    lab.apply(timeout=900)
+    lab.apply()
 
 
 def query(lab, host, text, database="postgres"):

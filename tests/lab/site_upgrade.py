@@ -38,11 +38,11 @@ def _install(bare, voters, replica, standby):
     bare.set(
         "postgresql", max_connections=400, parameters=bare.settings["postgresql"]["parameters"] | replication
     )
-    bare.apply(timeout=900)
+    bare.apply()
     describe_second_site(bare, standby, standby[0])
     sites = open_sites(bare.directory)
     for site in sites:
-        site.apply(timeout=600)
+        site.apply()
     with sites[0].connect(sites[0].proxy, 6432) as connection:
         connection.execute(SCHEMA)
     return sites

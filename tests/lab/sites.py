@@ -80,7 +80,7 @@ def describe_first_site(first, db, proxy):
 
 def install_first_site(first, db=DB, proxy=PROXY):
     describe_first_site(first, db, proxy)
-    first.apply(timeout=900)
+    first.apply()
     until(lambda: first.json("backup", "list")["backups"], 120, "the first backup")
 
 

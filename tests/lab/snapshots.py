@@ -178,7 +178,7 @@ def restore(directory, layout):
     snapshot = Snapshot(lab, layout)
     if not snapshot.is_usable():
         on_every_host(lambda host: reboot(lab, host))  # resets Docker's settings
-        lab.apply(timeout=900)
+        lab.apply()
         wait_until_ready(lab)
         if "backup" in lab.settings:
             lab.until(lambda: lab.json("backup", "list")["backups"], 120, "the first backup")

@@ -18,7 +18,7 @@ def take_over(cluster):
         writing(cluster) as load,
         watching({host: [cluster.addresses[host]] for host in DB}) as watch,
     ):
-        ran = cluster.kbpg("apply-all", timeout=600)
+        ran = cluster.kbpg("apply-all", timeout=900)
         assert ran.code == 0, ran.output
     assert {client.proxy for client in load.clients if client.errors} <= replaced
     watch.assert_one_at_a_time()

@@ -11,7 +11,7 @@ from kbpg.capabilities.backup.services.backup_state import BackupStateFact
 from kbpg.cluster.assessment.promises import Outcome, Promise
 from kbpg.engine.transport.host import Output
 
-pytestmark = [pytest.mark.layout("backup"), pytest.mark.timeout(600)]
+pytestmark = pytest.mark.layout("backup")
 
 
 def stored(cluster, promise=Promise.RESTORE):

@@ -9,7 +9,7 @@ from tests.lab.backups import REPOSITORY_HOST, sampling, until
 from tests.lab.latency import delayed
 from tests.lab.load import no_client_errors
 
-pytestmark = [pytest.mark.layout("backup"), pytest.mark.timeout(900)]
+pytestmark = pytest.mark.layout("backup")
 
 COUNT_UPLOADS = "pgrep -cf '[r]epo2.conf .*archive-push '"
 QUERY_A_NEW_STANZA = """

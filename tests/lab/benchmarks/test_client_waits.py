@@ -8,7 +8,7 @@ from tests.lab.harness import DB, PROXIES
 from tests.lab.load import writing
 from tests.lab.virtual_ip import await_ready, move_address
 
-pytestmark = [pytest.mark.benchmark, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.benchmark
 
 RUNS = 5
 
@@ -42,7 +42,7 @@ def test_promotion_during_a_bulk_load(cluster):
 def test_virtual_ip(cluster, fault):
     cluster.use_virtual_ip()
     cluster.allow_connections()
-    cluster.apply(timeout=900)
+    cluster.apply()
     await_ready(cluster)
     seconds = [move_address(cluster, fault) for _ in range(RUNS)]
     report(fault, seconds)
@@ -55,7 +55,7 @@ def test_consensus_migration(cluster):
     for store in [*waits] * RUNS:
         cluster.edit(consensus=store)
         with writing(cluster, PROXIES, 4) as load:
-            cluster.apply(timeout=900)
+            cluster.apply()
         assert load.seen().errors == ()
         waits[store].append(load.seen().worst)
     for store, seconds in waits.items():

@@ -9,8 +9,6 @@ from tests.lab.load import no_client_errors
 from tests.lab.snapshots import BACKUP
 from tests.lab.watching import watching
 
-pytestmark = pytest.mark.timeout(1200)
-
 
 @pytest.mark.layout("single")
 def test_one_host_grows_to_five_and_shrinks_to_three(bare):
@@ -24,7 +22,7 @@ def test_one_host_grows_to_five_and_shrinks_to_three(bare):
     bare.edit(failover="balanced", backup=BACKUP | {"repositories": [{"type": "host", "host": DB[0]}]})
     bare.use_virtual_ip()
     bare.allow_connections()
-    bare.apply(timeout=900)
+    bare.apply()
     change_db_hosts(DB)
     change_db_hosts(HOSTS)
     if bare.leader() != HOSTS[3]:

@@ -22,7 +22,7 @@ from tests.lab.stalls import (
     slow_fsync,
 )
 
-pytestmark = [pytest.mark.benchmark, pytest.mark.timeout(1200), pytest.mark.keeps_cluster]
+pytestmark = [pytest.mark.benchmark, pytest.mark.keeps_cluster]
 
 RUNS = 5
 STORES = [

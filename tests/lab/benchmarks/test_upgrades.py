@@ -10,7 +10,7 @@ from tests.lab.migration import writing
 
 from upgrade import fill
 
-pytestmark = [pytest.mark.benchmark, pytest.mark.timeout(1700)]
+pytestmark = pytest.mark.benchmark
 
 UPGRADE = ("upgrade", "--to", "18")
 

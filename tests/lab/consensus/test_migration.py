@@ -16,7 +16,7 @@ def test_interrupted_migrations(cluster):
     """The image for etcd has none of Raft's patches, but the voter that stands in for a node needs them."""
     cluster.set("build", patch_patroni="auto")
     cluster.edit(failover="fast")
-    cluster.apply(timeout=900)
+    cluster.apply()
     with writing(cluster) as load:
         interrupt_migration(cluster, "etcd", "start-node:2")
         patches = cluster.everywhere(f"docker exec {RAFT_VOTER} ls /usr/local/share/kbpg; true", DB)

@@ -2,7 +2,6 @@
 
 import re
 
-import pytest
 from tests.lab.dead_ends.test_hardest_paths import replace_with_empty_server
 from tests.lab.every_node import writing_directly
 from tests.lab.faults import primary_and_replicas, psql
@@ -19,12 +18,11 @@ REBUILD = "kbpg consensus rebuild"
 NEW_ORDER = "insert into orders default values returning id"
 
 
-@pytest.mark.timeout(900)
 def test_the_store_is_rebuilt_during_a_migration_and_an_upgrade(bare):
     with_raft(bare)
     limits = {"wal_level": "logical", "max_wal_senders": 20, "max_replication_slots": 20}
     bare.set("postgresql", parameters=bare.settings.get("postgresql", {}).get("parameters", {}) | limits)
-    bare.apply(timeout=600)
+    bare.apply()
     terminal = Terminal(bare)
     with writing_directly(bare):
         rebuild_during_migration(bare, terminal)

@@ -2,7 +2,6 @@
 
 from contextlib import closing
 
-import pytest
 from tests.lab.faults import primary_and_replicas, psql, undone
 
 RECEIVE_WAL = """
@@ -22,7 +21,6 @@ RECEIVERS = "select string_agg(application_name || ' ' || sync_state, ',') from 
 WAITING = "select count(*) from pg_stat_activity where wait_event = 'SyncRep'"
 
 
-@pytest.mark.timeout(300)
 def test_a_wal_receiver_does_not_confirm_a_commit(cluster):
     cluster.set("cluster", synchronous="strict")
     cluster.apply()

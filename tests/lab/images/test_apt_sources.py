@@ -4,7 +4,7 @@ import pytest
 from tests.fakes.apt_repository import apt_repository
 from tests.lab.commands import run
 
-pytestmark = [pytest.mark.layout("single"), pytest.mark.timeout(900)]
+pytestmark = pytest.mark.layout("single")
 
 
 def test_an_extension_comes_only_from_a_source_with_its_own_key(cluster, tmp_path):

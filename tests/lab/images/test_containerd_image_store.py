@@ -75,7 +75,7 @@ def assert_nothing_to_apply(hosts):
 
 
 def test_install_update_and_roll_back_with_both_image_stores(hosts):
-    assert "sending" in hosts.apply(timeout=900).output
+    assert "sending" in hosts.apply().output
     assert_nothing_to_apply(hosts)
     with hosts.connect(BUILDER, 6432) as connection:
         connection.execute("create table kept as select 7")

@@ -16,7 +16,6 @@ def built_images():
     return set(docker("images", "--all", "--quiet", "--filter", "label=kbpg.revision").split())
 
 
-@pytest.mark.timeout(1200)
 @pytest.mark.layout("backup")
 def test_a_killed_update_is_finished_and_can_be_rolled_back(cluster):
     now = datetime.now(UTC)

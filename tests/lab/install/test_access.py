@@ -11,8 +11,6 @@ from tests.lab.commands import run
 from kbpg.inventory.load import load
 from kbpg.operations.access import explain
 
-pytestmark = pytest.mark.timeout(900)
-
 DATABASES = ("keybuzz", "shop")
 POOLED, UNPOOLED, NODES = ("pooled", "pooled read-only"), ("direct", "read-only"), ("db hosts",)
 

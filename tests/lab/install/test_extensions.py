@@ -9,7 +9,7 @@ from kbpg.drills.lab.standin_postgresql import DEBIAN_MAJOR
 from kbpg.inventory.extensions import extension_catalog
 from kbpg.inventory.load import load
 
-pytestmark = [pytest.mark.layout("single"), pytest.mark.timeout(900)]
+pytestmark = pytest.mark.layout("single")
 
 
 def test_listed_extensions_work_and_cannot_lose_their_libraries(bare):

@@ -22,7 +22,7 @@ from tests.lab.shared_changes import growing_pools
 from kbpg.capabilities.monitoring.scrape_targets import list_scrape_targets
 from kbpg.inventory.load import load
 
-pytestmark = [pytest.mark.ordered, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.ordered
 
 TIMEOUT = 180
 """Seconds to wait for a condition before the cluster counts as stuck."""

@@ -2,7 +2,6 @@
 
 import time
 
-import pytest
 from tests.lab.harness import DB, killed_on_exit
 from tests.lab.host_packages import OFFER_UPGRADE, PACKAGE, local_apt_source
 from tests.lab.layouts import power
@@ -63,7 +62,6 @@ def test_a_failed_setup_prevents_a_reboot_and_a_failed_reboot_prevents_no_failov
     cluster.await_streaming(120)
 
 
-@pytest.mark.timeout(900)
 def test_the_next_run_rolls_back_the_broken_image_of_a_killed_one(cluster):
     schedule(cluster, "certificates", "images")
     with package_repository(cluster) as repository:

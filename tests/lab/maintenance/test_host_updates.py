@@ -21,7 +21,6 @@ def apt_source(cluster):
         yield
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.layout("monitored")
 def test_hosts_are_updated_one_at_a_time_once_the_cluster_is_resumed(cluster, apt_source):
     open_window_with_expiring_certificates(cluster, ["certificates", "packages", "reboots"])

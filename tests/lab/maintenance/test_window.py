@@ -11,7 +11,6 @@ from tests.lab.systemd import running_timer
 from tests.lab.windows import days_left, open_window_with_expiring_certificates, shared_files
 
 
-@pytest.mark.timeout(1500)
 @pytest.mark.layout("monitored")
 def test_the_timer_updates_an_image_and_certificates_and_a_broken_image_raises_the_alert(cluster, tmp_path):
     open_window_with_expiring_certificates(cluster, ["certificates", "images"])

@@ -56,7 +56,6 @@ def webhooks(cluster):
         server.shutdown()
 
 
-@pytest.mark.timeout(900)
 def test_the_heartbeat_stops_when_alerts_cannot_be_delivered(cluster, webhooks, tmp_path):
     def send_alerts_to(*names):
         receiver = {"name": "team", "webhook_configs": [{"url": webhooks.url(name)} for name in names]}

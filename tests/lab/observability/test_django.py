@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from tests.lab.commands import ask, run
 
-pytestmark = [pytest.mark.layout("monitored"), pytest.mark.timeout(900)]
+pytestmark = pytest.mark.layout("monitored")
 
 PACKAGES = ("django==5.2.20", "pgvector==0.5.1")
 INSUFFICIENT_PRIVILEGE = "42501"

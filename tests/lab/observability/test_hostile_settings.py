@@ -31,7 +31,6 @@ select pg_reload_conf();
 """
 
 
-@pytest.mark.timeout(900)
 def test_hostile_settings(cluster, tmp_path):
     cluster = BackupCluster(cluster)
     replica, muted = cluster.replicas()

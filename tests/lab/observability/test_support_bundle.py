@@ -14,7 +14,6 @@ import zipfile
 from pathlib import Path
 from urllib.parse import quote
 
-import pytest
 from tests.lab.commands import ask, container_logs, credentials_file, run
 from tests.lab.faults import psql
 from tests.lab.harness import ENVIRONMENT, PROXIES
@@ -109,7 +108,6 @@ def plant_statements(lab):
     return {former, *re.findall(rf"{MARK}_\w+", " ".join(STATEMENTS))}
 
 
-@pytest.mark.timeout(1500)
 def test_first_hour_and_support_bundle(bare, tmp_path, monkeypatch):
     bare.set("prepare", minimum_disk="900TB")
     run(bare, "apply-all", "--yes", code=1)

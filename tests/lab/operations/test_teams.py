@@ -5,7 +5,6 @@ import shlex
 import shutil
 import subprocess
 
-import pytest
 from tests.lab.commands import assert_row_on, write_row
 from tests.lab.harness import DB, ENVIRONMENT, KBPG, PROXIES, Lab
 from tests.lab.load import no_client_errors
@@ -49,7 +48,6 @@ class Checkout(Lab):
         self.credentials = json.loads(self.run("credentials show --show-passwords --json"))["credentials"]
 
 
-@pytest.mark.timeout(900)
 def test_outdated_checkout_undoes_nothing_and_secrets_stay_encrypted(bare, tmp_path):
     alice, bob = Checkout(bare, tmp_path / "alice"), Checkout(bare, tmp_path / "bob")
     install_one_node(bare, alice, bob)

@@ -34,7 +34,6 @@ def restart_host(cluster, host):
     wait_until_ready(cluster)
 
 
-@pytest.mark.timeout(1800)
 def test_a_fault_is_reported_or_harmless(cluster):
     seed = int(os.environ.get("KBPG_TEST_SEED", "1"))
     table = cluster.create_table(1)

@@ -2,7 +2,6 @@
 
 import subprocess
 
-import pytest
 from tests.lab.faults import psql
 from tests.lab.harness import DB, PROXIES
 
@@ -37,7 +36,6 @@ def recorded_sleeps():
     return {total.node: total.usage.calls for total in totals if "pg_sleep" in (total.statement.text or "")}
 
 
-@pytest.mark.timeout(900)
 def test_history_outlives_its_collector(cluster):
     before = cluster.started()
     cluster.edit(query_history={})

@@ -12,7 +12,7 @@ from tests.lab import s3
 from tests.lab.backups import PROXY, REPOSITORY, REPOSITORY_HOST, until
 from tests.lab.harness import DB
 
-pytestmark = [pytest.mark.layout("backup"), pytest.mark.timeout(900)]
+pytestmark = pytest.mark.layout("backup")
 
 MANUAL = (Path(__file__).parents[3] / "docs/object-lock.md").read_text()
 POLICY = re.search(r"```json\n(.*?)```", MANUAL, re.DOTALL)[1]

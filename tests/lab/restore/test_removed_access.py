@@ -1,12 +1,9 @@
 """Removing something from the inventory admits nobody by accident, not even after a restore."""
 
-import pytest
 from tests.lab.access import admitting_ports
 from tests.lab.backups import PROXY, REPOSITORY_HOST
 from tests.lab.harness import DB
 from tests.lab.sites import SiteLab, install_first_site
-
-pytestmark = pytest.mark.timeout(900)
 
 ALL_PORTS, ELSEWHERE, PASSWORD = {5432, 5433, 6432}, {"networks": ["198.51.100.0/24"]}, "set-with-sql"
 STAFF = {"name": "staff", "login": False}

@@ -165,7 +165,7 @@ def check_second_process_is_removed(cluster):
 
 def test_two_processes_from_start_to_finish(bare):
     bare.edit(failover="fast", monitoring={"server": SERVER})
-    bare.apply(timeout=900)
+    bare.apply()
     for check in (
         check_second_process_is_added,
         check_cancel_requests,

@@ -5,7 +5,7 @@ from tests.lab import s3
 from tests.lab.backups import BackupCluster, until
 from tests.lab.load import no_client_errors
 
-pytestmark = [pytest.mark.layout("backup"), pytest.mark.timeout(600)]
+pytestmark = pytest.mark.layout("backup")
 
 AGENT = "pgbackrest-backup"
 

@@ -6,7 +6,7 @@ from tests.lab.faults import psql
 from tests.lab.load import no_client_errors
 from tests.lab.snapshots import TABLESPACES
 
-pytestmark = [pytest.mark.layout("backup"), pytest.mark.timeout(600)]
+pytestmark = pytest.mark.layout("backup")
 
 UNCHANGED_FILE = f"stat -c '%i %w' {DATA}/pgdata/base/1/1255"
 

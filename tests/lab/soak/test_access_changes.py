@@ -1,11 +1,8 @@
 """Add and remove access rules under load, and operate a cluster whose application role has one."""
 
-import pytest
 from tests.lab.access import LDAP_PASSWORD, clients_and_directory, role
 from tests.lab.commands import run
 from tests.lab.load import no_client_errors
-
-pytestmark = pytest.mark.timeout(900)
 
 
 def test_admitted_clients_see_no_error_and_kbpg_keeps_working(bare, tmp_path):

@@ -26,7 +26,7 @@ def test_restores_match_the_ledger(bare, seed):
     bare.set("postgresql", parameters={"wal_level": "logical"})
     if bare.db == bare.proxies:
         bare.set("ports", postgresql=5434)
-    bare.apply(timeout=900)
+    bare.apply()
     bare.until(lambda: bare.json("backup", "list")["backups"], 120, "the first backup")
 
     events = str(sum(event.count for event in available_events(bare)))
@@ -47,7 +47,7 @@ def test_restores_match_the_ledger(bare, seed):
 def test_one_event(bare, name):
     for major in (17, 18):
         ensure_base_images(print, major)
-    bare.apply(timeout=900)
+    bare.apply()
     bare.until(lambda: bare.json("backup", "list")["backups"], 120, "the first backup")
     result = bare.json(*soak_command(bare, {name}))
     print(result)
@@ -58,10 +58,10 @@ def test_one_event(bare, name):
 @pytest.mark.layout("backup")
 def test_history_and_log_shipping_outlast_maintenance_and_a_power_loss(bare, tmp_path):
     bare.edit(query_history={})
-    bare.apply(timeout=900)
+    bare.apply()
     start_rsyslog(bare, tmp_path)
     configure_shipping(bare, tmp_path)
-    bare.apply(timeout=900)
+    bare.apply()
     bare.until(lambda: bare.json("backup", "list")["backups"], 120, "the first backup")
     ran = bare.kbpg(*soak_command(bare, {"maintenance", "power-loss"}, 2), "--json", timeout=1200)
     print(ran.err)

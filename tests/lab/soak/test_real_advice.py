@@ -11,8 +11,6 @@ import pytest
 
 from kbpg.common.wait import Poll
 
-pytestmark = pytest.mark.timeout(900)
-
 SITE = Path(__file__).parents[1] / "wagtail_site.py"
 # The most scanned indexes of large tables that back no constraint, and whose first column begins no other index
 INDEXES_TO_DROP = """

@@ -22,8 +22,6 @@ from kbpg.drills.lab.docker import docker, inspect
 from kbpg.drills.lab.images import ensure_base_images
 from kbpg.drills.lab.standin_postgresql import PG16_14, build_pgvector_image
 
-pytestmark = pytest.mark.timeout(1700)
-
 UPGRADE = ("upgrade", "--to", "18")
 SUITE_IMAGE = "kbpg-regression:pg17"
 ADDED_BY_KBPG = re.compile(
@@ -119,7 +117,7 @@ def test_the_database_of_the_regression_suite(lab, monkeypatch):
     lab.set("versions", postgresql=17)
     lab.set("build", images={"pgvector": SUITE_IMAGE})
     lab.edit(databases=[{"name": "copy", "owner": "kb_app"}])
-    lab.apply(timeout=900)
+    lab.apply()
     inside = ["docker", "exec", "-i", f"kbpg-{lab.leader()}", "docker", "exec", "-i", "patroni"]
     run_regression_suite(inside, "kb_admin", "/var/lib/postgresql/data/suite")
     remove_obstacles(partial(obstacles, lab, *UPGRADE), partial(lab.sql, database="regression"))

@@ -11,8 +11,6 @@ from tests.lab.replicas import DELAYED, READER, query
 
 from kbpg.drills.lab.images import ensure_base_images
 
-pytestmark = pytest.mark.timeout(1500)
-
 REPLICA = {"replica_only": True}
 ROLES = {READER: REPLICA, DELAYED: {"delay": "1h"}}
 

@@ -1,6 +1,5 @@
 """Two monitored sites of one node each. Clients use the first site's virtual IP address throughout."""
 
-import pytest
 from tests.lab import site_loss
 from tests.lab.backups import PROXY, until
 from tests.lab.harness import DB, VIRTUAL
@@ -8,8 +7,6 @@ from tests.lab.incidents import await_alert, firing_alerts
 from tests.lab.layouts import power
 from tests.lab.load import no_client_errors
 from tests.lab.sites import assert_replicates, describe_second_site, install_first_site, open_sites
-
-pytestmark = pytest.mark.timeout(1500)
 
 
 def test_the_address_serves_clients_while_its_site_is_the_standby_or_fenced(bare):
@@ -19,7 +16,7 @@ def test_the_address_serves_clients_while_its_site_is_the_standby_or_fenced(bare
     describe_second_site(bare, DB[1:2], DB[2])
     first, second = open_sites(bare.directory)
     for site in (first, second):
-        site.apply(timeout=900)
+        site.apply()
 
     with no_client_errors(first, [VIRTUAL]) as load:
         for site in (second, first):

@@ -24,15 +24,14 @@ from tests.lab.sites import (
 
 from kbpg.capabilities.sites.switchover import SiteSwitchoverPhase
 
-pytestmark = pytest.mark.timeout(1500)
 ROUND_TRIPS = 5
 
 
 def pair(first, second):
     assert "can only become the standby" in second.fails("apply-all")
     with no_client_errors(first):
-        first.apply(timeout=900)
-    second.apply(timeout=900)
+        first.apply()
+    second.apply()
 
 
 @pytest.fixture(scope="module")
@@ -193,7 +192,7 @@ def test_alerts_at_both_sites(sites):
     for site in sites:
         site.edit(monitoring={"server": site.proxies[0]})
     for site in (source, standby):
-        site.apply(timeout=900)
+        site.apply()
     with cut_off(standby, (*source.hosts, REPOSITORY_HOST)):
         for site in sites:
             await_alert(site, "SiteNotStreaming")
@@ -208,13 +207,13 @@ def test_the_standby_is_replaced_by_a_single_host_and_then_removed(sites):
     standby.json(*destroy)
     standby.edit(db=standby.settings["db"][:1])
     for site in (source, standby):
-        site.apply(timeout=900)
+        site.apply()
     with no_client_errors(source):
         for site in (standby, source):
             site.json("site", "switchover", "--to", site.name)
     until(lambda: standby.query("select pg_is_in_recovery()", 5433), 20, "reads from the standby")
     standby.json(*destroy)
     source.edited(source.inventory, lambda settings: settings.pop("site"))
-    source.apply(timeout=900)
+    source.apply()
     assert source.query("select count(*) from pg_replication_slots where slot_name = 'kbpg_site'") == 0
     source.assert_healthy()

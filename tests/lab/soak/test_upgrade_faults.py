@@ -10,8 +10,6 @@ from tests.lab.migration import SCHEMA, SOURCE_PASSWORD, TRACES, PlainServer, ve
 from tests.lab.releases import FORMAT_3, install_release, running_with
 from tests.lab.stalls import run_as_printed
 
-pytestmark = pytest.mark.timeout(1500)
-
 UPGRADE = ("upgrade", "--to", "18")
 
 

@@ -18,8 +18,6 @@ from tests.lab.harness import DB, ENVIRONMENT, KBPG
 from tests.lab.layouts import power
 from tests.lab.sites import describe_second_site, install_first_site, open_sites
 
-pytestmark = pytest.mark.timeout(900)
-
 RUNBOOK = (Path(__file__).parents[3] / "docs/disaster-recovery.md").read_text()
 RECORD = "/opt/keybuzz/kbpg/applied.json"
 SOURCE_HOSTS = (DB[0], DB[2])

@@ -7,7 +7,7 @@ from tests.lab.sites import assert_replicates, describe_second_site, install_fir
 
 from kbpg.inventory.backup import TESTED_PGBACKREST
 
-pytestmark = [pytest.mark.layout("etcd"), pytest.mark.timeout(1100)]
+pytestmark = pytest.mark.layout("etcd")
 
 NEW, OLD = TESTED_PGBACKREST[0], TESTED_PGBACKREST[-1]
 
@@ -28,7 +28,7 @@ def test_either_site_archives_during_a_change_of_version(bare):
     table = first.create_table(1)
 
     second.set("versions", pgbackrest=NEW)
-    second.apply(timeout=600)
+    second.apply()
     assert (versions(first), versions(second)) == ({OLD}, {NEW})
     assert_replicates(first, second)
     first.json("site", "switchover", "--to", "second")

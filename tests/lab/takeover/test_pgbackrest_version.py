@@ -8,7 +8,7 @@ from tests.lab.releases import FORMAT_5, extract_release, running_with
 
 from kbpg.inventory.backup import TESTED_PGBACKREST
 
-pytestmark = [pytest.mark.layout("backup"), pytest.mark.timeout(1100)]
+pytestmark = pytest.mark.layout("backup")
 
 OLD, NEW = "2.55.1", TESTED_PGBACKREST[0]
 
@@ -61,7 +61,7 @@ def test_archiving_survives_interruptions_and_a_failover(bare, tmp_path):
         cluster.insert(table, 3)
         cluster.archive(90)
 
-        cluster.apply(timeout=600)
+        cluster.apply()
     assert versions(cluster) == (NEW, NEW, NEW)
     cluster.archive()
     assert cluster.json("backup", "list")["gaps"] == []

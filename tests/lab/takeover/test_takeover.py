@@ -13,8 +13,6 @@ from tests.lab.releases import (
 from tests.lab.snapshots import as_earlier_releases_wrote
 from tests.lab.taking_over import assert_only_pgbouncers_restart_was_noticed, take_over
 
-pytestmark = pytest.mark.timeout(900)
-
 
 @pytest.fixture
 def bare(bare):
@@ -37,7 +35,6 @@ def test_format_4_gets_supervised_proxies(bare, tmp_path):
 
 
 @pytest.mark.layout("monitored")
-@pytest.mark.timeout(1800)
 def test_format_5_stays_on_raft_keeps_its_backups_and_migrates_to_etcd(bare, tmp_path):
     bare.edited(bare.inventory, as_earlier_releases_wrote)
     bare.edit(failover="fast")
@@ -60,7 +57,7 @@ def test_format_5_stays_on_raft_keeps_its_backups_and_migrates_to_etcd(bare, tmp
 
     bare.edit(consensus="etcd")
     with writing(bare) as load:
-        bare.apply(timeout=900)
+        bare.apply()
     print(load.seen())
     assert (load.seen().errors, bare.json("consensus", "status")["store"]) == ((), "etcd")
     assert bare.json("backup", "list")["gaps"] == []

@@ -16,8 +16,6 @@ from tests.lab.releases import (
 )
 from tests.lab.taking_over import assert_only_pgbouncers_restart_was_noticed, take_over
 
-pytestmark = pytest.mark.timeout(900)
-
 
 @pytest.fixture
 def bare(bare):

@@ -25,8 +25,6 @@ from kbpg.common.secret import Secret
 from kbpg.credentials.certificates.issuing import CA_LIFETIME, certificate_pem, create_ca_certificate
 from kbpg.credentials.certificates.parsing import common_name, parse_certificates, parse_private_key
 
-pytestmark = pytest.mark.timeout(900)
-
 
 @pytest.mark.layout("etcd")
 def test_a_lost_ca_is_replaced_under_load_with_etcd_and_backups(bare, tmp_path):

@@ -12,7 +12,7 @@ from tests.lab.soak_seeds import soak_command
 
 from kbpg.capabilities.sites.rejoin import SiteRejoinPhase
 
-pytestmark = [pytest.mark.layout("etcd"), pytest.mark.timeout(900)]
+pytestmark = pytest.mark.layout("etcd")
 
 
 @pytest.fixture

@@ -8,8 +8,6 @@ from tests.lab.harness import DB, PROXIES
 from tests.lab.load import no_client_errors, writing
 from tests.lab.sites import assert_replicates, describe_second_site, open_sites
 
-pytestmark = pytest.mark.timeout(900)
-
 
 @pytest.fixture
 def sites(bare):
@@ -17,7 +15,7 @@ def sites(bare):
     bare.list_hosts(DB[:1], PROXIES[:1])
     bare.edit(consensus="raft", roles=[changes.CERTIFICATE_ROLE])
     bare.set("haproxy", check_interval=1000, check_fast_interval=500)
-    bare.apply(timeout=900)
+    bare.apply()
     describe_second_site(bare, DB[1:], PROXIES[1])
     source, standby = open_sites(bare.directory)
     voter, replica = standby.settings["db"]

@@ -12,7 +12,7 @@ from tests.lab.layouts import power
 from tests.lab.load import no_client_errors
 from tests.lab.sites import assert_replicates, describe_second_site, install_first_site, open_sites
 
-pytestmark = [pytest.mark.layout("etcd"), pytest.mark.timeout(900)]
+pytestmark = pytest.mark.layout("etcd")
 
 
 @pytest.fixture

@@ -7,8 +7,6 @@ from tests.lab.faults import psql
 from tests.lab.harness import DB
 from tests.lab.sites import describe_second_site, install_first_site, open_sites
 
-pytestmark = pytest.mark.timeout(900)
-
 CONNECT = [{"on": "keybuzz", "access": "connect"}]
 NEAR = {"name": "near", "grants": CONNECT, "access": {"networks": ["198.51.100.0/24"]}}
 SLOTS = [{"name": "keybuzz", "slots": [{"name": "orders", "plugin": "test_decoding"}]}]

@@ -11,7 +11,7 @@ from tests.lab.migration import SCHEMA, TRACES, version, writable_hosts, writing
 
 from kbpg.drills.lab.images import ensure_base_images
 
-pytestmark = [pytest.mark.layout("backup"), pytest.mark.timeout(900)]
+pytestmark = pytest.mark.layout("backup")
 
 UPGRADE = ("upgrade", "--to", "18")
 

@@ -1,11 +1,8 @@
 """Major upgrades with a standby site and a replica-only host, while clients write through both sites."""
 
-import pytest
 from tests.lab import site_upgrade as steps
 from tests.lab.backups import until
 from tests.lab.layouts import power
-
-pytestmark = pytest.mark.timeout(1500)
 
 
 def test_a_live_upgrade_and_its_undo_lose_no_row(bare):
