@@ -33,6 +33,7 @@ from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.disruption import require_node_returns
 from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
+from kbpg.cluster.shutdown import require_not_stalled
 from kbpg.cluster.switchover import SwitchoverResult
 from kbpg.cluster.switchover import switchover as hand_over
 from kbpg.common.errors import Exit, HostError, Refused, UsageError
@@ -428,6 +429,7 @@ def switchover(
         console.stop_spinner()
         console.log_line(f"{leaving} is the primary", Style.TITLE)
         console.log([Line(f"  {each.describe()}") for each in list_switchover_candidates(runtime, leaving)])
+        require_not_stalled(runtime, leaving)  # the probes would hang there
         if not skip_verification:
             require_node_returns(runtime, leaving)
         confirm_switchover(options, console, runtime)
