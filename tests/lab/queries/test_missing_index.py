@@ -38,8 +38,7 @@ def test_the_printed_command_indexes_a_replicas_statement(cluster):
         assert item["details"]["statements"][0]["nodes"] == [replica]
         assert item["sql"][0] in printed.out
         assert (
-            connection.execute("select oid from pg_proc where proname ~ 'hypopg|kbpg_explain'").fetchall()
-            == []
+            connection.execute("select oid from pg_proc where proname ~ 'hypopg|kbpg_query'").fetchall() == []
         )
 
         words = shlex.split(item["command"])

@@ -57,6 +57,10 @@ class Database:
     workload: Sequence[PlannedStatement]
     planner: Planner
 
+    @property
+    def is_at_standby_site(self) -> bool:
+        return self.primary.info.parameter_status("in_hot_standby") == "on"
+
 
 @dataclass(frozen=True)
 class Source:
@@ -64,6 +68,7 @@ class Source:
 
     subject: str
     examine: Callable[[Database], Iterable[Item | Note]]
+    needs_primary: bool = False
 
 
 @dataclass

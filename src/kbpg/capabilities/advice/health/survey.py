@@ -34,6 +34,7 @@ _SESSION_SETTINGS = {
 }
 _PLANNER_SETTINGS = {**NO_LOGGING_SETTINGS, "log_min_messages": "log"}
 """Keep the temporary functions, and the errors of statements that cannot be planned, out of the server log."""
+_READ_ONLY_SITE = "this site is read-only; run kbpg advise at the source"
 _CONNECTION_ERRORS = (psycopg.Error, OSError, HostError)
 
 
@@ -142,12 +143,11 @@ class _Survey:
             )
 
     def _plan(self, database: Database, statements: Sequence[Statement]) -> list[PlannedStatement]:
-        is_standby = database.primary.info.parameter_status("in_hot_standby") == "on"
         skipped = SkippedStatements(database.name, "could not be planned")
         workload = []
         for statement in statements:
-            if is_standby:
-                skipped.add(statement, "this site is read-only; run kbpg advise at the source")
+            if database.is_at_standby_site:
+                skipped.add(statement, _READ_ONLY_SITE)
             elif statement.is_truncated:
                 skipped.add(statement, "the text is too long")
             else:
@@ -161,6 +161,9 @@ class _Survey:
 
     def _run(self, source: Source, database: Database) -> None:
         try:
+            if source.needs_primary and database.is_at_standby_site:
+                self._note(database.name, f"{source.subject}: {_READ_ONLY_SITE}")
+                return
             for result in source.examine(database):
                 if isinstance(result, Item):
                     self.report.items.append(result)

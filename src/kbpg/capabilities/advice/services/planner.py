@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from psycopg import errors
-from psycopg.sql import SQL, Identifier
+from psycopg.sql import SQL
 
 from kbpg.capabilities.advice.services.plans import PlannedStatement
 from kbpg.capabilities.advice.services.scratch import ScratchTransaction
@@ -16,20 +16,6 @@ from kbpg.capabilities.advice.services.workload import Statement
 
 MIN_ASSUMED_LIMIT = 10
 
-# The planner runs immutable and stable functions. After SET ROLE they could reset the role, but not inside a SECURITY
-# DEFINER function. There is only one, so that no role can call another's.
-# The loop opens a cursor, which PostgreSQL refuses for a text with several statements.
-_EXPLAIN_FUNCTION = SQL("""
-create or replace function pg_temp.kbpg_explain(statement text) returns json language plpgsql security definer as $$
-declare
-  plan pg_catalog.json;
-begin
-  for plan in execute statement loop
-    return plan;
-  end loop;
-end $$;
-alter function pg_temp.kbpg_explain owner to {}
-""")
 # A superuser's statement is planned as the database's owner, who may since have redefined the objects in it
 _ROLE_QUERY = SQL("""
 select r.oid, planned_as.rolname, planned_as.rolsuper
@@ -71,16 +57,14 @@ class Planner:
         self.transaction = transaction
         self._roles: dict[str, _Role] = {}
 
-    def plan(self, statement: Statement, settings: Mapping[str, str] | None = None) -> PlannedStatement:
-        """Return the generic plan, with these additional settings. Raises `psycopg.Error`."""
+    def plan(self, statement: Statement) -> PlannedStatement:
+        """Return the generic plan. Raises `psycopg.Error`."""
         self.transaction.require_time()
         if statement.role not in self._roles:
             self._roles[statement.role] = self._read_role(statement.role)
         role = self._roles[statement.role]
-        self.transaction.define("explain", _EXPLAIN_FUNCTION.format(Identifier(role.planned_as)))
         explain = f"EXPLAIN (GENERIC_PLAN, VERBOSE, FORMAT JSON) {_plannable_text(statement)}"
-        call = SQL("select pg_temp.kbpg_explain({})").format(explain)
-        [(document,)] = self.transaction.query(call, {**role.settings, **_FIXED_SETTINGS, **(settings or {})})
+        [document] = self.transaction.query_as(role.planned_as, explain, {**role.settings, **_FIXED_SETTINGS})
         if not document or "Plan" not in document[0]:
             raise errors.FeatureNotSupported("a rule replaces the statement")
         return PlannedStatement(statement, document[0]["Plan"])

@@ -32,17 +32,11 @@ _FIXED = {
 }
 
 _CATALOG_QUERY = SQL("""
-select relowner::regrole::text,
+select pg_get_userbyid(relowner),
        (select format_type(atttypid, atttypmod) from pg_attribute where attrelid = c.oid and attnum = 1),
        array_agg(relname::text) over (), sum(greatest(reltuples, 1)) over ()
   from pg_class c where oid = any({}::text[]::regclass[])
  order by relkind limit 1
-""")
-# An index's expressions are its owner's code. They could undo SET ROLE, but cannot leave a SECURITY DEFINER function.
-_QUERY_FUNCTION = SQL("""
-create function pg_temp.kbpg_as_owner(statement text) returns setof json language plpgsql security definer
-  as 'begin return query execute statement; end';
-alter function pg_temp.kbpg_as_owner owner to {}
 """)
 # The queries are sent once, as a setting, for all values of ef_search
 _COMMON_TABLES = """
@@ -229,12 +223,10 @@ class IndexSearcher:
 
     def _run(self, statement: str, queries: Sequence[Query], settings: Mapping[str, str]) -> list[Any]:
         document = json.dumps([[each.vector, each.row_id] for each in queries])
-        self._transaction.define("as owner", _QUERY_FUNCTION.format(SQL(self._owner)))
         self._transaction.define("queries", SQL("set local kbpg.queries = {}").format(document))
         timeout = max(round(1000 * (self._deadline - time.monotonic())), 1)
-        call = SQL("select pg_temp.kbpg_as_owner({})").format(statement)
-        rows = self._transaction.query(call, {**settings, **_FIXED, "statement_timeout": str(timeout)})
-        return [value for (value,) in rows]
+        settings = {**settings, **_FIXED, "statement_timeout": str(timeout)}
+        return self._transaction.query_as(self._owner, statement, settings)
 
 
 def _format_vector(values: Sequence[float]) -> str:

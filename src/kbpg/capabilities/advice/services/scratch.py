@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import psycopg
-from psycopg.sql import SQL, Composable
+from psycopg.sql import SQL, Composable, Identifier
 
 TIME_LIMIT = 60
 """Seconds after which a transaction accepts no further statement to plan, because it holds back vacuum."""
@@ -21,6 +21,21 @@ set local lock_timeout = '200ms'
 """
 # As a replica, the session fires no ordinary event triggers
 _DEFINE = SQL("set local session_replication_role = replica; {}; reset session_replication_role")
+# Even planning runs an application's functions. After SET ROLE they could reset the role, but not inside a SECURITY
+# DEFINER function. There is only one, so that no role can call another's.
+# The loop opens a cursor, which PostgreSQL refuses for a text with several statements.
+_QUERY_FUNCTION = SQL("""
+create or replace function pg_temp.kbpg_query(statement text) returns setof json
+  language plpgsql security definer as $$
+declare
+  document pg_catalog.json;
+begin
+  for document in execute statement loop
+    return next document;
+  end loop;
+end $$;
+alter function pg_temp.kbpg_query owner to {}
+""")
 
 
 class OutOfTime(psycopg.Error):
@@ -63,6 +78,12 @@ class ScratchTransaction:
         finally:
             if not self._connection.closed:
                 self._connection.execute("rollback to step; release step")
+
+    def query_as(self, role: str, statement: str, settings: Mapping[str, str]) -> list[Any]:
+        """Return the values of a read-only statement with one JSON column. It has only this role's privileges."""
+        self.define("role", _QUERY_FUNCTION.format(Identifier(role)))
+        call = SQL("select pg_temp.kbpg_query({})").format(statement)
+        return [value for (value,) in self.query(call, settings)]
 
     def require_time(self) -> None:
         if self._deadline is not None and time.monotonic() > self._deadline:
