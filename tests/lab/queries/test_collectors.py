@@ -6,6 +6,7 @@ from tests.lab.faults import psql
 from tests.lab.harness import DB, PROXIES
 
 from kbpg.capabilities.history.collector import CollectorClient
+from kbpg.capabilities.history.events import primary_changes
 from kbpg.capabilities.history.reader import History
 from kbpg.drills.lab.docker import PREFIX
 from kbpg.engine.transport.host import Output
@@ -60,8 +61,8 @@ def test_history_outlives_its_collector(cluster):
     cluster.await_streaming(120)
     psql(cluster, successor, "revoke pg_monitor from kbpg_metrics")
     cluster.until(lambda: "history-not-recorded" in cluster.findings(), 180, "the finding", interval=10)
-    changes = read_history().primary_changes(ALWAYS)
-    assert [(change.previous, change.node) for change in changes] == [(primary, successor)]
+    [change] = primary_changes(read_history())
+    assert change.text == f"{successor} replaced {primary} as the primary"
     cluster.apply()
     cluster.until(lambda: "history-not-recorded" not in cluster.findings(), 120, "recording", interval=5)
 

@@ -9,13 +9,14 @@ import pytest
 from tests.fakes.history_hosts import new_host, read  # noqa: F401 (a fixture)
 
 from kbpg.capabilities.history import soak as hooks
+from kbpg.capabilities.history.events import primary_changes
 from kbpg.capabilities.history.reader import HistoryUnavailable
 from kbpg.common.errors import KbpgError
 from kbpg.common.units import DAY, HOUR, MB, MINUTE
 from kbpg.on_host.history import retention, store
 from kbpg.on_host.history.messages import StatementFilter
 from kbpg.on_host.history.minute import Counters, Minute, Wait
-from kbpg.on_host.history.model import OTHER_QUERYID, PrimaryChange, Statement, TimeRange
+from kbpg.on_host.history.model import OTHER_QUERYID, Statement, TimeRange
 from kbpg.on_host.protocol import AgentError
 
 # ruff: noqa: F811
@@ -163,7 +164,8 @@ def test_only_another_node_is_a_change_of_primary(new_host):
     for delay, host in enumerate(hosts):
         for start, node in [(0, "db-1"), (60, "db-1"), (120, "db-2")]:
             host.store.add(Minute(node, start, 60, became_primary_at=start + delay))
-    assert read(*hosts).primary_changes(ALWAYS) == [PrimaryChange(120, "db-2", "db-1")]
+    [change] = primary_changes(read(*hosts))
+    assert (change.start, change.text) == (120, "db-2 replaced db-1 as the primary")
 
 
 def test_soak_fails_unless_a_later_minute_is_recorded(new_host, monkeypatch, clock):

@@ -45,17 +45,18 @@ def read_events(
     names = [name for name in context.db_names if name in hosts]
     facts = query_hosts(hosts, dict.fromkeys(names, (APPLIED_STATE.fact(context), backup_state)))
     events = {
-        *_primary_changes(history, time_range),
+        *primary_changes(history),
         *_backups(facts, backup_state, names),
         *_applied_changes(context, facts),
     }
     return sorted(event for event in events if event.start < time_range.end and event.end >= time_range.start)
 
 
-def _primary_changes(history: History, time_range: TimeRange) -> Iterator[Event]:
-    for change in history.primary_changes(time_range):
-        text = f"{change.node} replaced {change.previous} as the primary"
-        yield Event(change.at, change.at, EventKind.PRIMARY, text)
+def primary_changes(history: History) -> Iterator[Event]:
+    for previous, current in pairwise(history.primaries):
+        if current.node != previous.node:
+            text = f"{current.node} replaced {previous.node} as the primary"
+            yield Event(current.at, current.at, EventKind.PRIMARY, text)
 
 
 def _backups(facts: Facts, backup_state: BackupStateFact, names: list[str]) -> Iterator[Event]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass, replace
-from itertools import pairwise
 from typing import TYPE_CHECKING, TypeVar
 
 from kbpg.capabilities.history.collector import CollectorClient
@@ -20,7 +19,6 @@ from kbpg.on_host.history.model import (
     Blocking,
     Breakdown,
     LoadPoint,
-    PrimaryChange,
     StatementPoint,
     StatementTotal,
     TimeRange,
@@ -91,7 +89,7 @@ class History:
                 by_node.setdefault(period.node, []).append(StoredPeriod(host, period, evictions))
         self._db_names = db_names
         self._trees = {node: build_trees(copies) for node, copies in by_node.items()}
-        self._primaries = sorted(sighting for reply in contents.values() for sighting in reply.primaries)
+        self.primaries = sorted(sighting for reply in contents.values() for sighting in reply.primaries)
 
     def limit_to(self, nodes: Iterable[str]) -> None:
         """From now on, report only the activity of these db hosts, whichever host has stored it."""
@@ -115,11 +113,10 @@ class History:
         points = self._read(messages.ReadSeries, time_range, only, period_length(time_range, max_points))
         return sorted(points, key=lambda point: (point.range, point.node))
 
-    def load(
-        self, time_range: TimeRange, only: StatementFilter = ALL_STATEMENTS, max_points: int = MAX_POINTS
-    ) -> list[LoadPoint]:
+    def load(self, time_range: TimeRange) -> list[LoadPoint]:
         """Return the load by wait type for each node and recorded period, oldest first."""
-        points = self._read(messages.ReadLoad, time_range, only, period_length(time_range, max_points))
+        max_length = period_length(time_range, MAX_POINTS)
+        points = self._read(messages.ReadLoad, time_range, ALL_STATEMENTS, max_length)
         return sorted(points, key=lambda point: (point.range, point.node))
 
     def waits(self, time_range: TimeRange, only: StatementFilter = ALL_STATEMENTS) -> list[WaitTotal]:
@@ -138,13 +135,6 @@ class History:
     def breakdowns(self, time_range: TimeRange, max_length: int) -> list[Breakdown]:
         """Return one for each collector that is needed. No period is in two of them."""
         return self._call(messages.ReadBreakdown, time_range, ALL_STATEMENTS, max_length)
-
-    def primary_changes(self, time_range: TimeRange) -> list[PrimaryChange]:
-        return [
-            PrimaryChange(current.at, current.node, previous.node)
-            for previous, current in pairwise(self._primaries)
-            if current.node != previous.node and time_range.start <= current.at < time_range.end
-        ]
 
     def coverage(self, time_range: TimeRange) -> list[Coverage]:
         """Return that of each db host, and of removed ones that have data in the range."""

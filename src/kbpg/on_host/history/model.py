@@ -145,13 +145,6 @@ class Blocking:
     seconds: int
 
 
-@dataclass(frozen=True)
-class PrimaryChange:
-    at: int
-    node: str
-    previous: str
-
-
 class WaitShare(NamedTuple):
     """`statement` is a position in `Breakdown.statements`. It is a tuple because a reply lists thousands."""
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from psycopg.sql import SQL
-
 from kbpg.on_host.migration import IMPORT, UPGRADE
 from kbpg.on_host.migration.server import Server, SqlConnection
 
@@ -42,10 +40,6 @@ class Table:
     columns: str
     identity: str = "d"
     keyed: bool = True
-
-    @property
-    def sql(self) -> SQL:
-        return SQL(self.name)
 
 
 def list_relations(

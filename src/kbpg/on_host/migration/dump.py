@@ -126,7 +126,4 @@ def _copy_data(source: SqlConnection, dump: Sequence[str], restore: Sequence[str
     parts = [[*dump, f"--table={name}"] for name in large]
     parts.insert(min(1, len(parts)), [*dump, *(f"--exclude-table-data={name}" for name in large)])
     with ThreadPoolExecutor(jobs) as pool:
-        try:
-            list(pool.map(lambda part: _run(part, restore), parts))
-        finally:
-            pool.shutdown(cancel_futures=True)
+        list(pool.map(lambda part: _run(part, restore), parts))  # a failure cancels the parts that wait

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 
 import psycopg
 
@@ -43,7 +44,7 @@ def extension_versions(files: Iterable[str]) -> dict[str, list[str]]:
     return known
 
 
-def _keyless_tables(session: SqlConnection, database: str, mode: str, major: int) -> Iterator[Obstacle]:
+def _keyless_tables(session: SqlConnection, mode: str, major: int) -> Iterator[Obstacle]:
     """`major` is the newest version that publishes. A subscriber uses the primary key whatever the identity is."""
     primary = {
         *session.column("select indrelid::regclass::text from pg_index where indisprimary and indimmediate")
@@ -60,14 +61,12 @@ def _keyless_tables(session: SqlConnection, database: str, mode: str, major: int
             pass  # another rule reports it
     if incomparable:
         problem = "tables without a key have a column that cannot be compared, such as json"
-        yield Obstacle("no-key", problem, "add a primary key", incomparable, database)
+        yield Obstacle("no-key", problem, "add a primary key", incomparable)
     if others := [each.name for each in keyless if each.name not in incomparable]:
         problem = (
             "tables without a key get REPLICA IDENTITY FULL until the end, which replicates updates slowly"
         )
-        yield Obstacle(
-            "no-key", problem, "add a primary key to those that are large", others, database, blocking=False
-        )
+        yield Obstacle("no-key", problem, "add a primary key to those that are large", others, blocking=False)
     if major >= 18:
         query = select_tables(
             "relkind = 'r' and exists (select from pg_attribute where attrelid = c.oid and attgenerated <> ''"
@@ -80,10 +79,10 @@ def _keyless_tables(session: SqlConnection, database: str, mode: str, major: int
         )
         fix = "use a key without it as the replica identity (not FULL), or use {other}"
         rule = Rule("generated-key", REPLICATING, problem, fix, query)
-        yield from rule.check(session, mode, database)
+        yield from rule.check(session, mode)
 
 
-def _extensions(session: SqlConnection, database: str, mode: str, image: Image) -> Iterator[Obstacle]:
+def _extensions(session: SqlConnection, mode: str, image: Image) -> Iterator[Obstacle]:
     libraries = session.rows(
         "select oid::regprocedure::text, regexp_replace(probin, '^[$]libdir/|[.]so$', '', 'g') || '.so'"
         f" from pg_proc o where probin is not null and {NOT_IN_EXTENSION}"
@@ -91,11 +90,7 @@ def _extensions(session: SqlConnection, database: str, mode: str, image: Image) 
     if functions := sorted(name for name, library in libraries if library not in image.files):
         problem = "the target's image lacks the libraries of these functions"
         yield Obstacle(
-            "library-missing",
-            problem,
-            "add their packages to the inventory, or drop them",
-            functions,
-            database,
+            "library-missing", problem, "add their packages to the inventory, or drop them", functions
         )
     known = extension_versions(image.files)
     installed = session.rows(
@@ -104,7 +99,7 @@ def _extensions(session: SqlConnection, database: str, mode: str, image: Image) 
     )
     if missing := [name for name, _ in installed if name not in known]:
         fix = "add them to the database's extensions in the inventory, or run DROP EXTENSION"
-        yield Obstacle("extension-missing", "the target's image lacks extensions", fix, missing, database)
+        yield Obstacle("extension-missing", "the target's image lacks extensions", fix, missing)
     if newer := [
         f"{name} {version}" for name, version in installed if version not in known.get(name, [version])
     ]:
@@ -112,9 +107,7 @@ def _extensions(session: SqlConnection, database: str, mode: str, image: Image) 
             "for pgvector, raise versions.pgvector in the inventory; for an old version, run ALTER EXTENSION "
             "… UPDATE"
         )
-        yield Obstacle(
-            "extension-version", "the target's image does not support these versions", fix, newer, database
-        )
+        yield Obstacle("extension-version", "the target's image does not support these versions", fix, newer)
 
 
 def _too_low(session: SqlConnection, needed: Mapping[str, int]) -> list[str]:
@@ -150,10 +143,14 @@ def _subscriber_obstacles(target: SqlConnection) -> Iterator[Obstacle]:
         yield _settings_obstacle(changes, "--offline")
 
 
-def _in_database(session: SqlConnection, database: str, mode: str, image: Image) -> Iterator[Obstacle]:
+def _in_database(name: str, obstacles: Iterable[Obstacle]) -> Iterator[Obstacle]:
+    return (replace(each, database=name) for each in obstacles)
+
+
+def _schema_obstacles(session: SqlConnection, mode: str, image: Image) -> Iterator[Obstacle]:
     for rule in DATABASE_RULES:
-        yield from rule.check(session, mode, database)
-    yield from _extensions(session, database, mode, image)
+        yield from rule.check(session, mode)
+    yield from _extensions(session, mode, image)
     if functions := search_path.dependent_functions(
         session, in_views=image.major >= RESTRICTED_REFRESH_SINCE
     ):
@@ -162,11 +159,10 @@ def _in_database(session: SqlConnection, database: str, mode: str, image: Image)
             "functions in constraints, indexes, generated columns or materialized views depend on the search path",
             "run ALTER FUNCTION … SET search_path FROM CURRENT",
             functions,
-            database,
             blocking=mode != IN_PLACE,
         )
     if mode in REPLICATING:
-        yield from _keyless_tables(session, database, mode, image.major if mode == LIVE else session.major)
+        yield from _keyless_tables(session, mode, image.major if mode == LIVE else session.major)
 
 
 def upgrade_obstacles(server: Server, mode: str, hosts: int, image: Image) -> Iterator[Obstacle]:
@@ -183,7 +179,7 @@ def upgrade_obstacles(server: Server, mode: str, hosts: int, image: Image) -> It
     for rule in SERVER_RULES:
         yield from rule.check(server.main, mode)
     for name in databases:
-        yield from _in_database(server.database(name), name, mode, image)
+        yield from _in_database(name, _schema_obstacles(server.database(name), mode, image))
 
 
 def _replication_obstacles(source: Server, database: str) -> Iterator[Obstacle]:
@@ -239,27 +235,24 @@ def import_obstacles(
         yield from _subscriber_obstacles(target.main)
     for rule in SERVER_RULES:
         yield from rule.check(source.main, mode)
-    yield from _in_database(source.main, database, mode, image)
-    yield from _collations(source.main, target.database(into), database)
+    yield from _in_database(database, _schema_obstacles(source.main, mode, image))
+    yield from _in_database(database, _collations(source.main, target.database(into)))
     if keep_roles:
         yield from RoleImport(source.main, target.main).obstacles()
-        return
+    else:
+        yield from _in_database(database, _one_owner_obstacles(source.main, target.main, mode))
+
+
+def _one_owner_obstacles(source: SqlConnection, target: SqlConnection, mode: str) -> Iterator[Obstacle]:
     for rule in ONE_OWNER_RULES:
-        yield from rule.check(source.main, mode, database)
+        yield from rule.check(source, mode)
     in_policies = "select distinct rolname::text from pg_policy, pg_roles r where r.oid = any(polroles)"
-    if roles := set(source.main.column(in_policies)) - set(
-        target.main.column("select rolname::text from pg_roles")
-    ):
-        yield Obstacle(
-            "policy-roles",
-            "policies name roles that this cluster lacks",
-            "add them to the inventory",
-            sorted(roles),
-            database,
-        )
+    if roles := set(source.column(in_policies)) - set(target.column("select rolname::text from pg_roles")):
+        problem = "policies name roles that this cluster lacks"
+        yield Obstacle("policy-roles", problem, "add them to the inventory", sorted(roles))
 
 
-def _collations(source: SqlConnection, target: SqlConnection, database: str) -> Iterator[Obstacle]:
+def _collations(source: SqlConnection, target: SqlConnection) -> Iterator[Obstacle]:
     default = (
         "select coalesce(to_jsonb(d) ->> 'datlocale', to_jsonb(d) ->> 'daticulocale', datcollate)"
         " from pg_database d where datname = current_database()"
@@ -269,12 +262,7 @@ def _collations(source: SqlConnection, target: SqlConnection, database: str) -> 
     if before.lower().replace("-", "") != after.lower().replace("-", ""):
         fix = "to keep it, import into a database with that locale in the inventory"
         yield Obstacle(
-            "collation",
-            f"text will be sorted by {after} instead of {before}",
-            fix,
-            (),
-            database,
-            blocking=False,
+            "collation", f"text will be sorted by {after} instead of {before}", fix, blocking=False
         )
     system = "select collname::text from pg_collation where collnamespace = 'pg_catalog'::regnamespace"
     used = (
@@ -283,9 +271,7 @@ def _collations(source: SqlConnection, target: SqlConnection, database: str) -> 
     )
     if missing := set(source.column(used)) - set(target.column(system)):
         fix = "change the columns and indexes to a collation that this cluster has"
-        yield Obstacle(
-            "collation", "this cluster lacks collations that are in use", fix, sorted(missing), database
-        )
+        yield Obstacle("collation", "this cluster lacks collations that are in use", fix, sorted(missing))
 
 
 def user_data(session: SqlConnection) -> list[str]:

@@ -45,9 +45,13 @@ def publish(session: SqlConnection, name: str, tables: Sequence[Table]) -> None:
     session.run("create publication {0}; comment on publication {0} is {1}", publication, json.dumps(keyless))
     for table in keyless:
         run_with_lock(session, table, f"alter table only {table} replica identity full")
+    _change_tables(session, name, "add", [each.name for each in tables])
+
+
+def _change_tables(session: SqlConnection, name: str, verb: str, tables: Sequence[str]) -> None:
     for start in range(0, len(tables), TABLES_PER_STATEMENT):
-        batch = (SQL("only ") + each.sql for each in tables[start : start + TABLES_PER_STATEMENT])
-        session.run("alter publication {} add table {}", publication, SQL(", ").join(batch))
+        batch = ", ".join(f"only {each}" for each in tables[start : start + TABLES_PER_STATEMENT])
+        session.run("alter publication {} {} table {}", Identifier(name), SQL(verb), SQL(batch))
 
 
 def published_tables(session: SqlConnection, name: str) -> set[str]:
@@ -116,9 +120,7 @@ def _remove_tables(session: SqlConnection, name: str) -> None:
     lookup failed for publication" (`RelationBuildPublicationDesc`, relcache.c).
     """
     tables = sorted(published_tables(session, name))
-    for start in range(0, len(tables), TABLES_PER_STATEMENT):
-        batch = (SQL(f"only {each}") for each in tables[start : start + TABLES_PER_STATEMENT])
-        session.run("alter publication {} drop table {}", Identifier(name), SQL(", ").join(batch))
+    _change_tables(session, name, "drop", tables)
     emptied = session.value("select clock_timestamp()")
     # Ordinary users cannot see what the sessions of other roles are doing
     earlier = (

@@ -26,10 +26,10 @@ class Rule:
     query: str
     blocking: bool = True
 
-    def check(self, session: SqlConnection, mode: str, database: str = "") -> Iterator[Obstacle]:
+    def check(self, session: SqlConnection, mode: str) -> Iterator[Obstacle]:
         if mode in self.modes and (objects := session.column(self.query)):
             fix = self.fix.format(other="--in-place" if mode == LIVE else "--offline")
-            yield Obstacle(self.id, self.problem, fix, sorted(objects), database, self.blocking)
+            yield Obstacle(self.id, self.problem, fix, sorted(objects), blocking=self.blocking)
 
 
 def select_tables(condition: str) -> str:

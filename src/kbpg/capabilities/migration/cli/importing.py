@@ -14,13 +14,7 @@ from kbpg.capabilities.migration.cli.checksums import SkipChecksums, skipped_che
 from kbpg.capabilities.migration.cli.obstacles import report_check, require_no_obstacles
 from kbpg.capabilities.migration.operations.importing import Importer, Source, check_import
 from kbpg.capabilities.migration.services.agent import password_file
-from kbpg.capabilities.migration.services.state import (
-    COPYING,
-    FOLLOWING,
-    Import,
-    find_import,
-    read_state_files,
-)
+from kbpg.capabilities.migration.services.state import COPYING, FOLLOWING, Import, read_import
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
@@ -84,7 +78,7 @@ def check_source(
         source = _make_source(parameters, password)
         with _open_cluster(options, console, CHECK_NEEDS, password) as runtime:
             name = _target_database(runtime, database)
-            if state := _read_import(runtime):
+            if state := read_import(runtime):
                 raise _in_progress_error(state)
             _, obstacles = check_import(runtime, source, name, offline=offline, keep_roles=keep_roles)
             raise typer.Exit(report_check(console, obstacles, "the import"))
@@ -115,7 +109,7 @@ def start_import(
         source = _make_source(parameters, password)
         with _open_cluster(options, console, START_NEEDS, password) as runtime:
             name = _target_database(runtime, database)
-            state = _read_import(runtime)
+            state = read_import(runtime)
             if state is None:
                 state, obstacles = check_import(runtime, source, name, offline=offline, keep_roles=keep_roles)
                 require_no_obstacles(console, obstacles)
@@ -236,12 +230,8 @@ def _target_database(runtime: Runtime, given: str | None) -> str:
     return name
 
 
-def _read_import(runtime: Runtime) -> Import | None:
-    return find_import(runtime.context, read_state_files(runtime))
-
-
 def _require_import(runtime: Runtime) -> Import:
-    state = _read_import(runtime)
+    state = read_import(runtime)
     if state is None:
         raise Refused("no import is in progress")
     return state

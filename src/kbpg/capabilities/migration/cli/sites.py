@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from kbpg.capabilities.migration.cli.restrictions import SOURCE_LOST
 from kbpg.capabilities.migration.operations.recovery import describe_separation
 from kbpg.capabilities.migration.operations.standby_state import Standby
-from kbpg.capabilities.migration.services.state import STANDBY, Upgrade, find_upgrade, read_state_files
+from kbpg.capabilities.migration.services.state import STANDBY, Upgrade, read_upgrade
 from kbpg.capabilities.sites.cluster import SiteCluster
 from kbpg.cli.console import Console
 from kbpg.cli.session_setup import open_session_with_spinner, peer_options, runtime_for_session
@@ -28,15 +28,11 @@ class UpgradeSites:
     standby: Standby | None = None
 
 
-def _read_state(runtime: Runtime) -> Upgrade | None:
-    return find_upgrade(runtime.context, read_state_files(runtime))
-
-
 def _is_standby(runtime: Runtime, other: Runtime) -> bool:
     """During an upgrade, the sites keep the parts that they had at its beginning."""
-    if state := _read_state(runtime):
+    if state := read_upgrade(runtime):
         return state.role == STANDBY
-    if state := _read_state(other):
+    if state := read_upgrade(other):
         return state.role != STANDBY
     return any(report.standby for report in SiteCluster(runtime).reports().values())
 
@@ -44,7 +40,7 @@ def _is_standby(runtime: Runtime, other: Runtime) -> bool:
 def order_sites(own: Runtime, other: Runtime) -> UpgradeSites:
     """Raises `Refused` if only the standby is known to take part in an upgrade, or if it has taken over."""
     source, follower = (other, own) if _is_standby(own, other) else (own, other)
-    found = UpgradeSites(source, _read_state(source), standby := Standby(follower))
+    found = UpgradeSites(source, read_upgrade(source), standby := Standby(follower))
     if standby.state and standby.state.lossy:
         raise Refused(
             f"site {standby.cluster.name} was promoted after the cutover, which has ended the upgrade",
@@ -64,7 +60,7 @@ def open_upgrade_sites(options: Options, console: Console, needs: Needs) -> Iter
         own = runtime_for_session(session, console)
         peer = own.context.inventory.peer
         if peer is None:
-            yield UpgradeSites(own, _read_state(own))
+            yield UpgradeSites(own, read_upgrade(own))
             return
         with open_session_with_spinner(peer_options(options, peer), console, "upgrade", needs) as theirs:
             yield order_sites(own, runtime_for_session(theirs, console))

@@ -1,4 +1,4 @@
-"""What prevents an upgrade or an import. The SQL checks are in `agent/obstacles.py`."""
+"""What prevents an upgrade or an import. The SQL checks are in on_host/migration/obstacles.py."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kbpg.capabilities.backup.operations.restore_undo import list_pre_restore_da
 from kbpg.capabilities.backup.services.restore_state import pending_restore
 from kbpg.capabilities.migration.services.agent import call_agent, local_server
 from kbpg.capabilities.migration.services.protection import describe_assumption, describe_gaps
-from kbpg.capabilities.migration.services.state import Upgrade, find_import, read_state_files
+from kbpg.capabilities.migration.services.state import Upgrade, read_import
 from kbpg.cluster.replicas import RoomFact, disk_space_for_clone, find_primary, list_switchover_candidates
 from kbpg.common.errors import HostError, Refused
 from kbpg.common.local import format_kbpg_command
@@ -94,7 +94,7 @@ def _cluster_obstacles(runtime: Runtime, primary: str) -> Iterator[Obstacle]:
             "run kbpg restore discard",
             hosts,
         )
-    if importing := find_import(runtime.context, read_state_files(runtime)):
+    if importing := read_import(runtime):
         yield Obstacle(
             "import",
             "an import is in progress",

@@ -21,8 +21,7 @@ from kbpg.capabilities.migration.services.state import (
     UNDOING,
     Side,
     Upgrade,
-    find_upgrade,
-    read_state_files,
+    read_upgrade,
 )
 from kbpg.cluster.replicas import find_primary
 from kbpg.common.errors import KbpgError, Refused
@@ -36,7 +35,7 @@ from kbpg.steps.resources.first_primary import allow_first_primary, choose_first
 
 def for_site_promotion(runtime: Runtime) -> Recovery | None:
     """The session has already taken the user's consent."""
-    state = find_upgrade(runtime.context, read_state_files(runtime))
+    state = read_upgrade(runtime)
     if not (state and state.role == STANDBY and (state.may_have_cut_over or state.lossy)):
         return None
     return Recovery(
@@ -61,7 +60,7 @@ def describe_separation(promoted: Runtime, state: Upgrade) -> str:
 
 def for_store_rebuild(runtime: Runtime) -> Recovery | None:
     """Raises `Refused` if a primary of the serving cluster would be the second one that accepts writes."""
-    state = find_upgrade(runtime.context, read_state_files(runtime))
+    state = read_upgrade(runtime)
     if state is None or state.role == STANDBY:
         return None
     sides = Sides(runtime, state)

@@ -12,8 +12,7 @@ from kbpg.capabilities.migration.services.state import (
     UNDOING,
     MigrationProgress,
     Upgrade,
-    find_upgrade,
-    read_state_files,
+    read_upgrade,
 )
 from kbpg.capabilities.sites.cluster import SiteCluster
 from kbpg.engine.model import Runtime
@@ -26,7 +25,7 @@ class Standby:
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
         self.cluster = SiteCluster(runtime)
-        self.state = find_upgrade(runtime.context, read_state_files(runtime))
+        self.state = read_upgrade(runtime)
 
     @property
     def unreachable(self) -> list[str]:

@@ -39,10 +39,7 @@ class ImportProgress:
 class ImportProgressFact(SqlFact[ImportProgress]):
     login: Login
     live = True
-
-    @property
-    def query(self) -> str:
-        return f"""
+    query = f"""
 select coalesce((select pg_database_size(oid) from pg_catalog.pg_database where datname = '{IMPORT}'), 0),
        exists (select from pg_catalog.pg_stat_progress_create_index where datname = '{IMPORT}'),
        exists (select from pg_catalog.pg_stat_activity where application_name = 'kbpg migration'),

@@ -257,6 +257,14 @@ def read_state_files(runtime: Runtime) -> Facts:
     )
 
 
+def read_upgrade(runtime: Runtime) -> Upgrade | None:
+    return find_upgrade(runtime.context, read_state_files(runtime))
+
+
+def read_import(runtime: Runtime) -> Import | None:
+    return find_import(runtime.context, read_state_files(runtime))
+
+
 class MigrationProgress(RecordedProgress[State]):
     """Recording raises `HostError` unless a majority of the voters has the new state."""
 
