@@ -13,10 +13,10 @@ def available_events(cluster):
     return [event for event in all_events(CAPABILITIES) if event.name not in skipped]
 
 
-def soak_command(cluster, names, length=1, *, restores=1, start=0):
-    """Return a command whose `length` events have these names."""
+def soak_command(cluster, names, length=1, *, restores=1):
+    """Return a command whose `length` events have these names. Each further name makes the search much longer."""
     events = available_events(cluster)
     seed = next(
-        n for n in count(start) if {step.event.name for step in islice(schedule(n, events), length)} == names
+        n for n in count() if {step.event.name for step in islice(schedule(n, events), length)} == names
     )
     return "drill", "soak", "--seed", str(seed), "--events", str(length), "--restores", str(restores)

@@ -7,10 +7,8 @@ from tests.lab.soak_seeds import soak_command
 
 pytestmark = pytest.mark.layout("backup")
 
-EXPECTED = {"outdated-files", "store-loss", "repository-down", "wal-switch", "failover", "repository-up"}
-LENGTH = 9
-LAST_SEED = 117532
-"""Where the search starts. If it becomes slow, put the seed that it finds here."""
+OUTAGE = {"repository-down", "wal-switch", "failover", "repository-up"}
+OUTAGE_LENGTH = 7
 
 
 @pytest.fixture
@@ -21,7 +19,7 @@ def cluster(lab):
 
 def test_no_commit_is_lost_in_a_short_soak(cluster):
     """The second restore needs the WAL that the lost primary could not archive."""
-    words = soak_command(cluster, EXPECTED, LENGTH, restores=2, start=LAST_SEED)
+    words = soak_command(cluster, OUTAGE, OUTAGE_LENGTH, restores=2)
     table = cluster.create_table(1)
     assert f"public.{table}" in cluster.fails(*words)
     cluster.sql(f"drop table {table}")
@@ -29,7 +27,7 @@ def test_no_commit_is_lost_in_a_short_soak(cluster):
     result = cluster.json(*words)
 
     print(*result["events"], *result["restores"], sep="\n")
-    assert {each["name"] for each in result["events"] if each["outcome"] == "ok"} == EXPECTED
+    assert {each["name"] for each in result["events"] if each["outcome"] == "ok"} == OUTAGE
     assert [each["outcome"] for each in result["restores"]] == ["ok", "ok"]
     assert result["acknowledged"] > 0
     assert cluster.sql("select count(*) from pg_database where datname = 'kbpg_drill'") == 0
@@ -38,4 +36,9 @@ def test_no_commit_is_lost_in_a_short_soak(cluster):
 
 def test_the_soak_continues_with_a_new_ca_and_restored_info_files(cluster):
     result = cluster.json(*soak_command(cluster, {"ca-replacement", "info-file-loss"}, 2))
+    assert [each["outcome"] for each in (*result["events"], *result["restores"])] == ["ok"] * 3
+
+
+def test_the_soak_continues_after_outdated_files_and_a_lost_store(cluster):
+    result = cluster.json(*soak_command(cluster, {"outdated-files", "store-loss"}, 2))
     assert [each["outcome"] for each in (*result["events"], *result["restores"])] == ["ok"] * 3
