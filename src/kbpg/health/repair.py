@@ -114,7 +114,11 @@ def _apply_step(bench: RepairContext, repair: Repair) -> str:
 
 
 def _install_host(bench: RepairContext, repair: Repair) -> str:
-    numbers = ("01", "02") if repair.host in bench.runtime.context.db_names else ("01", "03", "04")
+    numbers = ["01"]
+    if repair.host in bench.runtime.context.db_names:
+        numbers += ["02"]
+    if repair.host in bench.runtime.context.proxy_names:
+        numbers += ["03", "04"]
     return "; ".join(_apply_step(bench, replace(repair, parameters={"step": number})) for number in numbers)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from tests.fakes.fake_host import FakeHost
@@ -56,3 +57,13 @@ def test_every_paused_or_disabled_pgbouncer_database_is_resumed(
     assert held.commands == said
     assert healthy.commands == []
     assert what == f"{', '.join(said) or 'nothing left to resume'} on proxy-1"
+
+
+@pytest.mark.parametrize(
+    ("host", "steps"), [("db", "01; 02"), ("proxy", "01; 03; 04"), ("both", "01; 02; 03; 04")]
+)
+def test_an_empty_host_gets_the_steps_of_all_its_roles(monkeypatch, host, steps):
+    monkeypatch.setattr(repair, "_apply_step", lambda _, each: each.parameters["step"])
+    runtime = Mock(context=Mock(db_names=["db", "both"], proxy_names=["proxy", "both"]))
+    rebuild = Repair(Action.BUILD_HOST, host, "rebuild")
+    assert repair.perform_repair(repair.RepairContext(runtime, None, ()), rebuild) == steps
