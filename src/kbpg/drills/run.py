@@ -14,9 +14,8 @@ from typing import Any
 import psycopg
 
 from kbpg.common.errors import HostError, KbpgError, Unreachable, UsageError
-from kbpg.common.phases import Progress
+from kbpg.common.phases import Progress, RecordedProgress
 from kbpg.drills import database, host_faults
-from kbpg.drills import undo as note
 from kbpg.drills.catalogue import RANDOM, all_drills, find_drill_by_name
 from kbpg.drills.model import Drill
 from kbpg.drills.observer import DrillCluster, NodeSample, Observer, RunningDrill, wait_until_healthy
@@ -24,6 +23,8 @@ from kbpg.drills.undo import (
     UNDO_BETWEEN_DRILLS,
     DrillPhase,
     UndoKind,
+    UndoPlan,
+    delete_state_file,
     drill_progress,
     run_undo_step,
 )
@@ -204,13 +205,15 @@ class DrillResult:
         return next((each for each in reversed(told) if each), "")
 
 
-def run_drill(ground: DrillCluster, drill: Drill, crowd: ClientMix, state: Path) -> DrillResult:
-    """Run one drill; `state` is the directory of the state file. Raises `KbpgError` if the drill cannot start."""
+def run_drill(
+    ground: DrillCluster, drill: Drill, crowd: ClientMix, progress: RecordedProgress[UndoPlan]
+) -> DrillResult:
+    """Run one drill. Raises `KbpgError` if the drill cannot start."""
     wait_until_healthy(ground)
     target = drill.aim(ground)
     undo = drill.undo(ground.context, target)
-    plan = note.UndoPlan(drill.name, target, (*undo, *UNDO_BETWEEN_DRILLS.undo))
-    drill_progress(ground, state).begin(DrillPhase.PREPARE, plan)
+    plan = UndoPlan(drill.name, target, (*undo, *UNDO_BETWEEN_DRILLS.undo))
+    progress.begin(DrillPhase.PREPARE, plan)
     drill.prepare(ground, target)
     recreate_drill_table(ground)
     found = DrillResult(drill, target, datetime.now(UTC))
@@ -313,9 +316,8 @@ def _undo_fault(ground: DrillCluster, found: DrillResult, happened: Callable[[st
             happened("mended", f"undo step done: {act.describe(ground.context.capabilities)}")
 
 
-def tear_down_drill(ground: DrillCluster, found: DrillResult, state: Path) -> None:
+def tear_down_drill(ground: DrillCluster, found: DrillResult, progress: RecordedProgress[UndoPlan]) -> None:
     """Undo the drill's preparation. Raises `KbpgError`."""
-    progress = drill_progress(ground, state)
     progress.begin(DrillPhase.TEAR_DOWN)
     found.drill.finish(ground, found.target)
     for act in found.drill.undo(ground.context, found.target):
@@ -329,19 +331,21 @@ def tear_down_drill(ground: DrillCluster, found: DrillResult, state: Path) -> No
 
 
 @contextmanager
-def temporary_drill_database(ground: DrillCluster, state: Path) -> Iterator[None]:
-    """Create the drill database and drop it afterwards. The state file is kept if the cleanup is incomplete."""
-    drill_progress(ground, state).record(UNDO_BETWEEN_DRILLS)
+def temporary_drill_database(ground: DrillCluster, state: Path) -> Iterator[RecordedProgress[UndoPlan]]:
+    """Create the drill database, and run the recorded undo steps afterwards. If one fails, the state file is kept."""
+    progress = drill_progress(ground, state)
+    progress.record(UNDO_BETWEEN_DRILLS)
     recreate_drill_database(ground)
     try:
-        yield
+        yield progress
     except KeyboardInterrupt:
         _reopen_connections(ground)
         raise
     finally:
-        left = note.read_state_file(state, ground.context.capabilities)
+        with suppress(OSError):
+            progress.record()  # the file may have been damaged or deleted meanwhile
         complete = True
-        for act in left.undo if left else ():
+        for act in progress.state.undo:
             try:
                 run_undo_step(act, ground)
             except KbpgError as error:
@@ -349,7 +353,7 @@ def temporary_drill_database(ground: DrillCluster, state: Path) -> Iterator[None
                 description = act.describe(ground.context.capabilities)
                 ground.say(f"cleanup failed: {description}: {error.message}; the next kbpg run will retry")
         if complete:
-            note.delete_state_file(state)
+            delete_state_file(state)
 
 
 def _reopen_connections(ground: DrillCluster) -> None:

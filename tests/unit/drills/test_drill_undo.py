@@ -11,6 +11,7 @@ from tests.fakes.small_cluster import DATABASES, context
 
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cluster.workflow import DRILL_STATE_FILE
+from kbpg.common.errors import KbpgError
 from kbpg.drills import run, undo
 from kbpg.drills.catalogue import find_drill_by_name
 from kbpg.drills.observer import DrillCluster
@@ -29,11 +30,12 @@ class Cluster:
         self.state, self.faults = state, {"database"}
         self.hosts = {name: Mock(run=lambda argv: None, connection_error=lambda: None) for name in DATABASES}
         self.links = ReconnectingHosts(self.hosts.get, self.hosts)
+        self.ground = DrillCluster(context(), self.links, None, print)
 
-    def drill(self, name):
-        ground = DrillCluster(context(), self.links, None, print)
-        result = run.run_drill(ground, find_drill_by_name(name, CAPABILITIES), ClientMix(), self.state)
-        run.tear_down_drill(ground, result, self.state)
+    def drill(self, name, progress=None):
+        progress = progress or undo.drill_progress(self.ground, self.state)
+        result = run.run_drill(self.ground, find_drill_by_name(name, CAPABILITIES), ClientMix(), progress)
+        run.tear_down_drill(self.ground, result, progress)
 
     def run_next_command(self):
         opening = Mock(context=context(), options=SimpleNamespace(state_directory=self.state))
@@ -71,6 +73,31 @@ def test_a_drill_is_undone_from_every_failpoint(cluster, name, phase):
         cluster.run_next_command()
     cluster.run_next_command()
     assert (cluster.faults, undo.read_state_file(cluster.state, CAPABILITIES)) == (set(), None)
+
+
+@pytest.mark.parametrize("cleanup_fails", [False, True])
+def test_a_fault_is_undone_although_the_state_file_was_damaged(cluster, monkeypatch, cleanup_fails):
+    path = cluster.state / DRILL_STATE_FILE
+
+    def damage_file_and_press_ctrl_c(*_):
+        assert cluster.faults == {"database", "db-1"}
+        path.write_text("{")
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(run, "recreate_drill_database", Mock())
+    monkeypatch.setattr(run, "_reopen_connections", Mock())
+    monkeypatch.setattr(run, "_undo_fault", damage_file_and_press_ctrl_c)
+    if cleanup_fails:
+        monkeypatch.setattr(run, "run_undo_step", Mock(side_effect=KbpgError("no response")))
+    with (
+        pytest.raises(KeyboardInterrupt),
+        run.temporary_drill_database(cluster.ground, cluster.state) as progress,
+    ):
+        cluster.drill("leader-poweroff", progress)
+    if cleanup_fails:
+        cluster.run_next_command()
+    assert not cluster.faults
+    assert not path.exists()
 
 
 def test_the_state_files_of_all_releases_are_understood(tmp_path):
