@@ -88,7 +88,7 @@ from kbpg.services.machine import (
     SystemFact,
 )
 from kbpg.services.path_mtu import PathMtuFact
-from kbpg.services.patroni import Member, NodeStatus, StreamingReplica
+from kbpg.services.patroni import ClusterFact, Member, NodeStatus, StreamingReplica
 from kbpg.services.pgbouncer import PgBouncerStatus
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.raft import RaftPatchFact
@@ -210,6 +210,7 @@ class Scenario:
         self.context = context(text)
         self._placed: tuple[Context, StepResources] | None = None
         self.ask = HealthQueries(self.context)
+        self.members_fact = ClusterFact(self.context.inventory.ports.patroni)
         self.unreachable: dict[str, HostError] = {}
         self.taken: float | None = None
         self.answers: dict[str, dict[str, Any]] = {}
@@ -528,7 +529,7 @@ class Scenario:
         known = {
             self.ask.postgres.key: PostgresStatus(not leads, "16.11", leads, followers=followers),
             self.ask.node.key: node,
-            self.ask.cluster.key: members,
+            self.members_fact.key: members,
             self.ask.member.key: raft,
             self.ask.haproxy.key: servers,
             self.ask.pooler.key: _pooler(),

@@ -10,7 +10,7 @@ from datetime import datetime
 from itertools import groupby, pairwise
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, NamedTuple
 
 from kbpg.common.local import replace_file
 from kbpg.common.version import kbpg_version
@@ -26,24 +26,32 @@ BIN_SECONDS = 0.25
 """Seconds per data point of the chart."""
 
 
-def longest_time_without_success(
-    attempts: Iterable[Attempt], begin: float, end: float
-) -> tuple[float, float]:
-    """Return the longest time that any one client went without a success, and when it began, in seconds.
+class Downtime(NamedTuple):
+    """The longest time that any one client went without a success, and its start in seconds since the drill began."""
 
-    Covers `begin` to `end`, including the time before a client's first success and after its last. This is what an
-    application notices, even if other clients succeed meanwhile.
+    seconds: float
+    begin: float
+
+    @property
+    def end(self) -> float:
+        return self.begin + self.seconds
+
+
+def longest_time_without_success(attempts: Iterable[Attempt], begin: float, end: float) -> Downtime:
+    """Covers `begin` to `end`, including the time before a client's first success and after its last.
+
+    This is what an application notices, even if other clients succeed meanwhile.
     """
     successes: dict[int, list[float]] = {}
     for attempt in attempts:
         times = successes.setdefault(attempt.client, [])
         if attempt.outcome is AttemptOutcome.ACKNOWLEDGED and begin <= attempt.ended <= end:
             times.append(attempt.ended)
-    worst = (0.0, begin)
+    worst = Downtime(0.0, begin)
     for times in successes.values():
         edges = [begin, *sorted(times), end]
         for before, after in pairwise(edges):
-            worst = max(worst, (after - before, before))
+            worst = max(worst, Downtime(after - before, before))
     return worst
 
 
@@ -108,24 +116,10 @@ PREDICTION_TOLERANCE = 3.0
 """Seconds by which the downtime may be outside the predicted range before the report breaks it down."""
 
 
-@dataclass(frozen=True)
-class Downtime:
-    """The longest time that any one client went without a success, and its start in seconds since the drill began."""
-
-    seconds: float
-    begin: float
-
-    @property
-    def end(self) -> float:
-        return self.begin + self.seconds
-
-
 def client_downtime(found: DrillResult, access: AccessPath) -> Downtime:
     """Return the longest gap of the clients on this access path, from the fault to the end of the drill."""
-    return Downtime(
-        *longest_time_without_success(
-            found.attempts.get(access, ()), found.fault_at - GAP_LOOKBACK, found.seconds
-        )
+    return longest_time_without_success(
+        found.attempts.get(access, ()), found.fault_at - GAP_LOOKBACK, found.seconds
     )
 
 

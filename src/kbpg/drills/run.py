@@ -222,7 +222,7 @@ def run_drill(
     with Observer(ground.context, ground.links, clock) as observer:
         workload.start()
         try:
-            _run_drill_phases(ground, found, workload, observer, clock)
+            _run_drill_phases(ground, found, workload, observer)
         finally:
             workload.stop()
         found.seconds = clock()
@@ -235,14 +235,11 @@ def run_drill(
 
 
 def _run_drill_phases(
-    ground: DrillCluster,
-    found: DrillResult,
-    workload: Workload,
-    observer: Observer,
-    clock: Callable[[], float],
+    ground: DrillCluster, found: DrillResult, workload: Workload, observer: Observer
 ) -> None:
     """Warm up, inject the fault, repair it and await recovery. Errors are recorded and do not prevent the repair."""
     drill, target = found.drill, found.target
+    clock = workload.clock
 
     def record_event(kind: str, text: str) -> None:
         found.events.append(Event(clock(), kind, text))

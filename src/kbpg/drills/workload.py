@@ -100,6 +100,7 @@ INSERT_SQL = (
 LAST_ROW_SQL = f"select max(n) from public.{TABLE} where client = %s"  # noqa: S608
 
 
+@dataclass(eq=False)
 class Client:
     """A client that writes or reads numbered rows until `request_stop`, and records each attempt.
 
@@ -107,25 +108,18 @@ class Client:
     each transaction writes two rows in two statements. Only `run` appends to `attempts`; others may read it.
     """
 
-    def __init__(
-        self,
-        number: int,
-        access: AccessPath,
-        connect: Connect,
-        clock: Callable[[], float],
-        *,
-        pause: float,
-        pairs: bool = False,
-    ) -> None:
-        self.name = f"{access} client {number}"
-        self.number = number
-        self.access = access
+    number: int
+    access: AccessPath
+    connect: Connect
+    clock: Callable[[], float]
+    pause: float
+    pairs: bool = False
+
+    def __post_init__(self) -> None:
+        self.name = f"{self.access} client {self.number}"
         self.attempts = list[Attempt]()
         self.last_success = float("-inf")
-        self._connect = connect
-        self._clock = clock
-        self._pause = pause
-        self._rows = 2 if pairs else 1
+        self._rows = 2 if self.pairs else 1
         self._ends = threading.Event()
         self._failed = 0
         self._next = 1
@@ -135,10 +129,10 @@ class Client:
     def run(self) -> None:
         """Connect and run attempts, reconnecting after each error."""
         while not self._ends.is_set():
-            begun = self._clock()
+            begun = self.clock()
             stack = ExitStack()
             try:
-                connection = stack.enter_context(self._connect(self._failed))
+                connection = stack.enter_context(self.connect(self._failed))
             except CLIENT_ERRORS as error:
                 self._failed += 1
                 self._record_attempt(begun, 0, AttemptOutcome.NO_CONNECTION, error)
@@ -167,11 +161,11 @@ class Client:
             if not attempt(connection):
                 self._failed += 1
                 return
-            self._ends.wait(self._pause)
+            self._ends.wait(self.pause)
 
     def _attempt_write(self, connection: psycopg.Connection[Any]) -> bool:
         """Write the next rows in one transaction; return whether the connection is still usable."""
-        begun = self._clock()
+        begun = self.clock()
         first = self._next
         self._next += self._rows
         self._warned = deciding = False
@@ -199,7 +193,7 @@ class Client:
         return True
 
     def _attempt_read(self, connection: psycopg.Connection[Any]) -> bool:
-        begun = self._clock()
+        begun = self.clock()
         try:
             connection.execute(LAST_ROW_SQL, (0,)).fetchone()
         except CLIENT_ERRORS as error:
@@ -220,7 +214,7 @@ class Client:
         error: Exception | None = None,
         told: tuple[float, int] = (0.0, 0),
     ) -> None:
-        ended = self._clock()
+        ended = self.clock()
         rows = self._rows if first else 0
         self.attempts.append(
             Attempt(self.number, first, rows, begun, ended, outcome, _first_line(error), *told)
@@ -266,7 +260,6 @@ class RowVerification:
     """
 
     acknowledged: int
-    refused: int
     unknown: int
     lost: int
     duplicated: int
@@ -319,7 +312,6 @@ def compare_attempts_with_rows(
     there = {(row.client, row.n) for row in rows}
     return RowVerification(
         acknowledged=len(told[AttemptOutcome.ACKNOWLEDGED]),
-        refused=len(told[AttemptOutcome.REFUSED]),
         unknown=len(told[AttemptOutcome.UNKNOWN]),
         lost=len(told[AttemptOutcome.ACKNOWLEDGED] - there),
         duplicated=sum(row.copies > 1 for row in rows),
@@ -363,7 +355,7 @@ class Workload:
     """The clients of one drill, which run from `start` to `stop`."""
 
     def __init__(self, context: Context, crowd: ClientMix, clock: Callable[[], float]) -> None:
-        self._clock = clock
+        self.clock = clock
         ports = context.inventory.ports
         ways = (
             (AccessPath.POOLED, crowd.pooled, ports.pgbouncer),
@@ -391,7 +383,7 @@ class Workload:
         self, access: AccessPath, connect: Connect, pause: float, *, pairs: bool = False
     ) -> Client:
         number = len(self.clients) + 1
-        client = Client(number, access, connect, self._clock, pause=pause, pairs=pairs)
+        client = Client(number, access, connect, self.clock, pause=pause, pairs=pairs)
         self.clients.append(client)
         return client
 
@@ -401,7 +393,7 @@ class Workload:
         Raises `NotConverged` if `deadline` passes first. Both times are on the drill's clock.
         """
         clients = [each for each in self.clients if each.access is not AccessPath.INSIDE]
-        for _ in Poll(deadline - self._clock(), POLL_INTERVAL):
+        for _ in Poll(deadline - self.clock(), POLL_INTERVAL):
             if not (stuck := [each.name for each in clients if each.last_success <= since]):
                 return
         shown = ", ".join(stuck[:3]) + (f" and {len(stuck) - 3} more" if len(stuck) > 3 else "")

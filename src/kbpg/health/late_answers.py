@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from kbpg.common.wait import Poll
 from kbpg.engine.facts import Fact, Facts, FactsByHost, FactStore, NoAnswer, NotChecked, ShellFact, SqlFact
@@ -17,6 +18,7 @@ POLL_INTERVAL = 0.25
 """Seconds between checks for answers."""
 
 
+@dataclass
 class LateAnswers:
     """Replaces the timeouts in `knowledge` by the late answers of the batch `first`, which began at `started`.
 
@@ -24,28 +26,22 @@ class LateAnswers:
     longer one. A hung query keeps its timeout.
     """
 
-    def __init__(
-        self,
-        readers: Mapping[str, Reader],
-        first: QueryBatch,
-        started: float,
-        knowledge: FactStore,
-        patience: Patience,
-    ) -> None:
-        self._readers = readers
-        self._first = first
+    readers: Mapping[str, Reader]
+    first: QueryBatch
+    started: float
+    knowledge: FactStore
+    patience: Patience
+
+    def __post_init__(self) -> None:
         self._second = QueryBatch()
-        self._started = started
-        self._knowledge = knowledge
-        self._facts = Facts(knowledge, CLUSTER)
-        self._patience = patience
+        self._facts = Facts(self.knowledge, CLUSTER)
         self._repeated: set[tuple[str, str]] = set()
 
     def wait_for(self, overdue: FactsByHost) -> None:
         """Store the answers, and a `SlownessFact` for each slow host."""
-        limit = self._patience.limit
+        limit = self.patience.limit
         pending = self._still_expected(overdue)
-        for _ in Poll(self._started + limit - time.monotonic(), POLL_INTERVAL):
+        for _ in Poll(self.started + limit - time.monotonic(), POLL_INTERVAL):
             self._store_answers(pending)
             pending = self._still_expected(overdue)
             if self._is_network_at_fault(pending):
@@ -54,18 +50,18 @@ class LateAnswers:
             if not pending:
                 break
         self._give_up(pending, f"the slow host did not answer this within {limit:g} s")
-        for name in self._readers:
+        for name in self.readers:
             self._record_slowness(name, overdue.get(name, ()), pending.get(name, ()))
 
     def _is_network_at_fault(self, pending: FactsByHost) -> bool:
         """Then a missing answer says nothing about its host. Every probe is awaited, because the remedy needs all."""
         if any(isinstance(fact, PathMtuFact) for facts in pending.values() for fact in facts):
             return False
-        return has_narrow_path(self._facts, {name: self._first.queries_of(name) for name in self._readers})
+        return has_narrow_path(self._facts, {name: self.first.queries_of(name) for name in self.readers})
 
     def _give_up(self, pending: FactsByHost, reason: str) -> None:
         for name, facts in pending.items():
-            self._knowledge.put(name, {fact.key: NotChecked(f"not checked: {reason}") for fact in facts})
+            self.knowledge.put(name, {fact.key: NotChecked(f"not checked: {reason}") for fact in facts})
 
     def _still_expected(self, overdue: FactsByHost) -> FactsByHost:
         """Return the unanswered queries, except those of hosts that have been silent for too long."""
@@ -73,20 +69,20 @@ class LateAnswers:
         for name, facts in overdue.items():
             silence = time.monotonic() - self._last_answer_time(name)
             unanswered = timed_out_queries(self._facts, name, facts)
-            if unanswered and silence < self._patience.silence:
+            if unanswered and silence < self.patience.silence:
                 expected[name] = unanswered
         return expected
 
     def _last_answer_time(self, host: str) -> float:
-        return max([self._started, *self._first.answer_times(host), *self._second.answer_times(host)])
+        return max([self.started, *self.first.answer_times(host), *self._second.answer_times(host)])
 
     def _store_answers(self, pending: FactsByHost) -> None:
         """Store the answers that have arrived, and repeat the queries that have given up."""
         finished = {
-            name: [fact for fact in facts if not self._first.is_running(name, fact)]
+            name: [fact for fact in facts if not self.first.is_running(name, fact)]
             for name, facts in pending.items()
         }
-        first = Facts(self._first.current_results(), CLUSTER)
+        first = Facts(self.first.current_results(), CLUSTER)
         for name in finished:
             self._repeat_once(name, timed_out_queries(first, name, finished[name]))
         second = Facts(self._second.current_results(), CLUSTER)
@@ -98,33 +94,33 @@ class LateAnswers:
     def _repeat_once(self, host: str, facts: Sequence[Fact[object]]) -> None:
         due = [fact for fact in facts if (host, fact.key) not in self._repeated]
         self._repeated |= {(host, fact.key) for fact in due}
-        reader = self._readers[host].with_min_timeout(self._patience.limit)
+        reader = self.readers[host].with_min_timeout(self.patience.limit)
         self._second.start_queries({host: reader}, {host: due})
 
     def _store_answer(self, results: Facts, fact: Fact[object]) -> None:
         host = results.here
         if not results.was_queried(fact, host):  # its condition was ruled out
-            self._knowledge.invalidate_keys(host, {fact.key})
+            self.knowledge.invalidate_keys(host, {fact.key})
         elif not isinstance(result := result_or_error(results, fact), NoAnswer):
-            self._knowledge.put(host, {fact.key: result})
+            self.knowledge.put(host, {fact.key: result})
 
     def _record_slowness(
         self, host: str, overdue: Sequence[Fact[object]], unchecked: Sequence[Fact[object]]
     ) -> None:
         answered = [fact for fact in overdue if not self._facts.get_error(fact, host)]
         late = describe_queries(answered)
-        seconds = self._last_answer_time(host) - self._started
-        if login_seconds := self._readers[host].late_login_seconds:
+        seconds = self._last_answer_time(host) - self.started
+        if login_seconds := self.readers[host].late_login_seconds:
             late = ("the SSH login", *late)
             seconds += login_seconds
         if late or unchecked:
             is_expected = (
                 not (login_seconds or unchecked)
                 and all(isinstance(fact, ShellFact | SqlFact) for fact in answered)
-                and seconds <= expected_script_seconds(self._first.queries_of(host))
+                and seconds <= expected_script_seconds(self.first.queries_of(host))
             )
             slowness = Slowness(seconds, late, describe_queries(unchecked), is_expected)
-            self._knowledge.put(host, {SlownessFact().key: slowness})
+            self.knowledge.put(host, {SlownessFact().key: slowness})
 
 
 def timed_out_queries(results: Facts, host: str, facts: Sequence[Fact[object]]) -> list[Fact[object]]:

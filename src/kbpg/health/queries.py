@@ -40,7 +40,7 @@ from kbpg.services.layout import (
 )
 from kbpg.services.machine import ClockFact, HardwareFact, SystemFact
 from kbpg.services.path_mtu import PathMtuFact
-from kbpg.services.patroni import ClusterFact, ConfigFact, NodeFact
+from kbpg.services.patroni import ConfigFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact
 from kbpg.services.pooled_login import pooled_login
 from kbpg.services.session_defaults import SESSION_DEFAULTS_QUERY
@@ -389,7 +389,6 @@ class HealthQueries:
         ports = context.inventory.ports
         base = context.inventory.cluster.base_dir
         self.node = NodeFact(ports.patroni)
-        self.cluster = ClusterFact(ports.patroni)
         self.config = ConfigFact(ports.patroni)
         self.postgres = PostgresFact(context.superuser_login())
         self.member = member_status_fact(context)

@@ -36,7 +36,7 @@ def test_rows_that_match_the_outcomes_are_not_a_problem() -> None:
     ]
     tally = compare_attempts_with_rows(tried, there(1, 2, 3))
     assert tally.problems == []
-    assert (tally.acknowledged, tally.refused, tally.unknown, tally.unknown_there) == (3, 1, 1, 0)
+    assert (tally.acknowledged, tally.unknown, tally.unknown_there) == (3, 1, 0)
 
 
 @pytest.mark.parametrize(

@@ -47,9 +47,10 @@ class Cluster:
 @pytest.fixture
 def cluster(monkeypatch, tmp_path, clock):
     fake = Cluster(tmp_path)
-    for name in ("wait_until_healthy", "recreate_drill_table", "Workload", "_verify_stored_rows"):
+    for name in ("wait_until_healthy", "recreate_drill_table", "_verify_stored_rows"):
         monkeypatch.setattr(run, name, Mock())
     for name, value in {
+        "run.Workload": lambda _, __, clock: Mock(clock=clock),
         "run.Observer": lambda *_: nullcontext(Mock(looks=[])),
         "observer.find_primary": lambda _: "db-1",
         "host_faults.power_off_hosts": lambda _, __, name: fake.faults.add(name),

@@ -26,8 +26,8 @@ def renamed() -> Scenario:
         node = scenario.get(host, scenario.ask.node)
         replicas = tuple(map(former, node.replicas))
         scenario.change(host, scenario.ask.node, name=FORMER.get(host, host), replicas=replicas)
-        members = tuple(map(former, scenario.get(host, scenario.ask.cluster)))
-        scenario.say(host, scenario.ask.cluster, members)
+        members = tuple(map(former, scenario.get(host, scenario.members_fact)))
+        scenario.say(host, scenario.members_fact, members)
     return scenario
 
 
@@ -55,9 +55,9 @@ def test_primary_check_reports_a_disagreement_by_host_name() -> None:
     scenario = renamed()
     members = tuple(
         dataclasses.replace(member, role="leader" if member.name == "old-2" else "replica")
-        for member in scenario.get("db-3", scenario.ask.cluster)
+        for member in scenario.get("db-3", scenario.members_fact)
     )
-    scenario.say("db-3", scenario.ask.cluster, members)
+    scenario.say("db-3", scenario.members_fact, members)
     verdict = check_single_primary(subject(scenario))
     assert (verdict.outcome, verdict.summary) == (CheckOutcome.FAILED, "db-3 reports db-2 as the primary")
 

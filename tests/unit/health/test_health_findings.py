@@ -433,9 +433,9 @@ def two_leaders(scenario: Scenario) -> None:
 def stale(scenario: Scenario) -> None:
     members = [
         dataclasses.replace(m, role="leader" if m.name == "db-3" else "replica")
-        for m in scenario.get("db-2", scenario.ask.cluster)
+        for m in scenario.get("db-2", scenario.members_fact)
     ]
-    scenario.say("db-2", scenario.ask.cluster, tuple(members))
+    scenario.say("db-2", scenario.members_fact, tuple(members))
 
 
 def paused(scenario: Scenario) -> None:
@@ -792,9 +792,9 @@ def isolated(scenario: Scenario) -> None:
         scenario.change(name, scenario.ask.member, partners={**status.partners, "192.0.2.3:7000": False})
     stale_view = tuple(
         dataclasses.replace(m, role="leader" if m.name == "db-2" else "replica")
-        for m in scenario.get("db-3", scenario.ask.cluster)
+        for m in scenario.get("db-3", scenario.members_fact)
     )
-    scenario.say("db-3", scenario.ask.cluster, stale_view)
+    scenario.say("db-3", scenario.members_fact, stale_view)
 
 
 # --- PostgreSQL ----------------------------------------------------------------------------------------

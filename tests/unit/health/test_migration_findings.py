@@ -60,8 +60,8 @@ def listen_on_raft_port(scenario, container):
 
 
 def see_as_primary(scenario, name):
-    primary, *replicas = scenario.get(MOVED, scenario.ask.cluster)
-    scenario.say(MOVED, scenario.ask.cluster, (replace(primary, name=name), *replicas))
+    primary, *replicas = scenario.get(MOVED, scenario.members_fact)
+    scenario.say(MOVED, scenario.members_fact, (replace(primary, name=name), *replicas))
 
 
 def fail_start_probe(scenario):

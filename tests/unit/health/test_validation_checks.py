@@ -97,9 +97,9 @@ def _second_leader(scenario: Scenario) -> None:
 
 
 def _stale(scenario: Scenario) -> None:
-    members = scenario.get("db-3", scenario.ask.cluster)
+    members = scenario.get("db-3", scenario.members_fact)
     roles = [dataclasses.replace(m, role="leader" if m.name == "db-2" else "replica") for m in members]
-    scenario.say("db-3", scenario.ask.cluster, tuple(roles))
+    scenario.say("db-3", scenario.members_fact, tuple(roles))
 
 
 def _no_replica(scenario: Scenario) -> None:

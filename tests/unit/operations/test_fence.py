@@ -19,8 +19,8 @@ SYNC = "quorum_standby"
 def runtime(roles=("leader", SYNC, SYNC), down=(), **status):
     scenario = Scenario()
     for name in scenario.context.db_names:
-        view = zip(scenario.get(name, scenario.ask.cluster), roles, strict=True)
-        scenario.say(name, scenario.ask.cluster, [replace(member, role=role) for member, role in view])
+        view = zip(scenario.get(name, scenario.members_fact), roles, strict=True)
+        scenario.say(name, scenario.members_fact, [replace(member, role=role) for member, role in view])
         scenario.change(name, scenario.ask.node, **status)
     for name in down:
         scenario.silence(name, scenario.ask.node)

@@ -131,13 +131,7 @@ def _build_panel(wanted: Mapping[str, Any]) -> Json:
         "description": wanted.get("about", ""),
         "datasource": DATASOURCE,
         "targets": [
-            _query_target(
-                expression,
-                legend,
-                "ABC"[index],
-                table=kind == "findings",
-                now=kind not in ("curves", "roles"),
-            )
+            _query_target(expression, legend, "ABC"[index], kind)
             for index, (legend, expression) in enumerate(wanted["queries"].items())
         ],
         "fieldConfig": {
@@ -156,7 +150,8 @@ def _build_panel(wanted: Mapping[str, Any]) -> Json:
     }
 
 
-def _query_target(expression: str, legend: str, name: str, *, table: bool, now: bool) -> Json:
+def _query_target(expression: str, legend: str, name: str, kind: str) -> Json:
+    now = kind not in ("curves", "roles")
     text = " ".join(
         Template(expression)
         .safe_substitute(here=CLUSTER_MATCHER, hosts=HOST_MATCHER, pools=POOL_MATCHER)
@@ -167,7 +162,7 @@ def _query_target(expression: str, legend: str, name: str, *, table: bool, now: 
         "datasource": DATASOURCE,
         "expr": text,
         "legendFormat": legend,
-        "format": "table" if table else "time_series",
+        "format": "table" if kind == "findings" else "time_series",
         "instant": now,
         "range": not now,
     }

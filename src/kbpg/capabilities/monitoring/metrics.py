@@ -125,16 +125,13 @@ def _backup_metrics(snapshot: Snapshot) -> Iterator[Metric]:
         if seen and seen.own_stanza
         else {}
     )
-    for name, about, moment in (
-        (
-            "kbpg_backup_newest_seconds",
-            "End time of the newest usable backup, in the repository where that is oldest.",
-            min(newest.values(), default=None),
-        ),
-        (
-            "kbpg_backup_proof_seconds",
-            "Time of the last successful restore test.",
-            datetime.fromisoformat(found.proven) if found.proven else None,
-        ),
-    ):
-        yield Metric(name, about, (({}, moment.timestamp()),) if moment else ())
+    yield Metric(
+        "kbpg_backup_newest_seconds",
+        "End time of the newest usable backup, in the repository where that is oldest.",
+        (({}, min(newest.values()).timestamp()),) if newest else (),
+    )
+    yield Metric(
+        "kbpg_backup_proof_seconds",
+        "Time of the last successful restore test.",
+        (({}, datetime.fromisoformat(found.proven).timestamp()),) if found.proven else (),
+    )

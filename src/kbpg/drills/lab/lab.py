@@ -154,10 +154,6 @@ READY_CHECK_SCRIPT = (
 )
 
 
-def _ignore_progress(_: str) -> None:
-    pass
-
-
 @dataclass(frozen=True)
 class HostStatus:
     """A lab host and its container's state: `running`, `exited` …, or `absent`."""
@@ -190,7 +186,7 @@ def up(
     major: int | None = None,
     consensus: NewConsensus | None = None,
     profile: Profile | None = None,
-    report: Report = _ignore_progress,
+    report: Report = lambda text: None,
 ) -> Path:
     """Bring up the lab of `directory` and return the path of its inventory, which an existing lab keeps.
 
@@ -299,7 +295,7 @@ def _wait_for_ssh_host_key(host: LabHost) -> str:
         raise DockerError(f"{host.name} did not come up", detail=[*exc.detail, *log]) from exc
 
 
-def down(directory: Path, *, report: Report = _ignore_progress) -> None:
+def down(directory: Path, *, report: Report = lambda text: None) -> None:
     """Remove the lab's hosts, their volumes and its network, and the files that describe them.
 
     Only objects with this lab's label are touched; images, the key and the wheels stay.
@@ -330,19 +326,15 @@ def status(directory: Path) -> LabStatus:
     require_daemon()
     lab = lab_id(directory)
     network = find_network_of_lab(lab)
-    found = {info["Name"].lstrip("/"): info for info in _inspect_lab_containers(lab)}
+    found = {info["Name"].lstrip("/"): info["State"]["Status"] for info in _inspect_lab_containers(lab)}
     placed = _plan_lab_hosts(lab, network.subnet, ()) if network else []
     states = (
-        HostStatus(host.name, host.container, host.address, _container_state(found.get(host.container)))
+        HostStatus(host.name, host.container, host.address, found.get(host.container, "absent"))
         for host in placed
     )
     return LabStatus(
         directory, str(network.subnet) if network else None, tuple(states), tuple(inspect_base_images())
     )
-
-
-def _container_state(said: dict[str, Any] | None) -> str:
-    return str(said["State"]["Status"]) if said else "absent"
 
 
 def _inspect_lab_containers(lab: str) -> list[dict[str, Any]]:

@@ -16,20 +16,16 @@ from kbpg.engine.context import Context
 from kbpg.inventory.model import Inventory
 
 
+@dataclass
 class Soak:
     """`kbpg` runs a command and returns its JSON output; `read_context` reads the credentials again."""
 
-    def __init__(
-        self,
-        ground: DrillCluster,
-        faults: Faults,
-        kbpg: Callable[..., Any],
-        read_context: Callable[[], Context],
-    ) -> None:
-        self.ground = ground
-        self.faults = faults
-        self.kbpg = kbpg
-        self._read_context = read_context
+    ground: DrillCluster
+    faults: Faults
+    kbpg: Callable[..., Any]
+    read_context: Callable[[], Context]
+
+    def __post_init__(self) -> None:
         self.clients = Clients(lambda: self.ground.context)
         self.start = 0.0
         """The earliest recovery target. Like all times here, by the server's clock."""
@@ -53,7 +49,7 @@ class Soak:
 
     def reload_credentials(self) -> None:
         """Use the passwords and certificates that a command has written."""
-        self.ground = replace(self.ground, context=self._read_context())
+        self.ground = replace(self.ground, context=self.read_context())
 
 
 SkipReason = Callable[[Inventory, bool], str]

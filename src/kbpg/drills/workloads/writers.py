@@ -29,7 +29,7 @@ class Writers(Workload):
 
     def await_commits(self) -> str | None:
         """Return a problem unless every writer commits again, so that one that hangs is noticed."""
-        now = self._clock()
+        now = self.clock()
         try:
             self.wait_for_clients_to_succeed(now, now + COMMIT_TIMEOUT)
         except NotConverged as error:
@@ -37,7 +37,7 @@ class Writers(Workload):
         return None
 
     def stop(self) -> None:
-        self._stopped_at = self._clock()
+        self._stopped_at = self.clock()
         super().stop()
 
     def tallies(self) -> list[Tally]:

@@ -31,7 +31,7 @@ from kbpg.health.acceptance.check import (
     failed_verdict,
     verdict_from_problems,
 )
-from kbpg.health.acceptance.subject import AcceptanceSubject, Place
+from kbpg.health.acceptance.subject import AcceptanceSubject, Place, make_pgbouncer_config_fact
 from kbpg.inventory.access_rules import custom_records, pgbouncer_auth_type
 from kbpg.inventory.hba import CERT, LDAP
 from kbpg.inventory.types import STREAM_ROLE, read_only_database_name
@@ -283,7 +283,7 @@ def check_scram_only(subject: AcceptanceSubject) -> CheckVerdict:
     weak, stored = _check_password_verifiers(subject)
     problems, evidence = [*problems, *more, *weak], [*evidence, *lines, *stored]
     for proxy in subject.context.proxy_names:
-        config, reason = subject.get_fact_or_error(subject.pgbouncer_config_fact, proxy)
+        config, reason = subject.get_fact_or_error(make_pgbouncer_config_fact(subject.context), proxy)
         kind = config.get("auth_type") if config else None
         if kind != pgbouncer_auth_type(subject.context.inventory):
             problems.append(f"{proxy}: PgBouncer's auth_type is {kind or f'unknown: {reason}'}")

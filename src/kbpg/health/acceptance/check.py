@@ -76,19 +76,14 @@ class AcceptanceCheck:
     needs: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True)
-class CheckResult:
-    """The result of a check; `seconds` is how long it took."""
+@dataclass(frozen=True, kw_only=True)
+class CheckResult(CheckVerdict):
+    """A verdict, and the check that it is from; `seconds` is how long that took."""
 
     id: str
     title: str
     group: str
-    outcome: CheckOutcome
-    summary: str
-    evidence: tuple[str, ...]
     seconds: float
-    figures: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
-    applicable: bool = True
 
     def to_json(self) -> dict[str, Any]:
         return {

@@ -19,7 +19,7 @@ from kbpg.health.acceptance.check import (
     failed_verdict,
     verdict_from_problems,
 )
-from kbpg.health.acceptance.subject import AcceptanceSubject
+from kbpg.health.acceptance.subject import AcceptanceSubject, make_pgbouncer_config_fact
 from kbpg.health.checks.postgres import check_pgvector_installed, check_pgvector_version
 from kbpg.health.checks.proxies import check_read_write_routing
 from kbpg.inventory.access_rules import pgbouncer_auth_type
@@ -404,7 +404,7 @@ def _check_pgbouncer_config(
     subject: AcceptanceSubject, summary: str, look: Callable[[str, Any], tuple[list[str], str]]
 ) -> CheckVerdict:
     def check_proxy(name: str) -> tuple[list[str], str]:
-        config, reason = subject.get_fact_or_error(subject.pgbouncer_config_fact, name)
+        config, reason = subject.get_fact_or_error(make_pgbouncer_config_fact(subject.context), name)
         return ([reason], "") if config is None else look(name, config)
 
     return _check_each_proxy(subject, summary, check_proxy)

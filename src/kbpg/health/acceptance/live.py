@@ -236,9 +236,8 @@ def drop_test_table(subject: AcceptanceSubject) -> CheckVerdict:
     if not subject.trial.may_exist:
         return skipped_verdict("no test table was created")
     name = f"{subject.trial.schema}.{subject.trial.name}"
-    found, reasons = attempt_each([name], lambda _: subject.trial.drop())
-    problems = [text for text in (*found.values(), *reasons.values()) if text]
-    return verdict_from_problems(problems, f"{name} was dropped", [f"drop table {name}"])
+    _, reasons = attempt_each([name], lambda _: subject.trial.drop())
+    return verdict_from_problems(list(reasons.values()), f"{name} was dropped", [f"drop table {name}"])
 
 
 LIVE_CHECKS = (

@@ -110,15 +110,15 @@ def run_checks(
         away = [name for name in check.needs if results[name].outcome is not CheckOutcome.PASSED]
         verdict = skipped_verdict(f"requires: {titles[away[0]]}") if away else _run_check(check, subject)
         results[check.id] = CheckResult(
-            check.id,
-            titles[check.id],
-            check.group,
             verdict.outcome,
             mask(verdict.summary),
             tuple(map(mask, verdict.evidence)),
-            time.monotonic() - began,
             verdict.figures,
             verdict.applicable,
+            id=check.id,
+            title=titles[check.id],
+            group=check.group,
+            seconds=time.monotonic() - began,
         )
     return list(results.values())
 

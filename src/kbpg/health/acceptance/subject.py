@@ -86,10 +86,6 @@ class AcceptanceSubject:
         }
 
     @property
-    def pgbouncer_config_fact(self) -> PoolerConfigFact:
-        return make_pgbouncer_config_fact(self.context)
-
-    @property
     def first_connected_proxy(self) -> str:
         """Return the first connected proxy, for tests that use only one. Raises `AttemptFailed`."""
         for name in self.context.proxy_names:

@@ -73,17 +73,12 @@ class TrialTable:
             if not self.may_exist:
                 self._run_through_any_proxy(self._create)
 
-    def drop(self) -> str:
-        """Drop the table and verify that it is gone; return "" or the error. Never raises."""
+    def drop(self) -> None:
+        """Drop the table and verify that it is gone. Raises `AttemptFailed`."""
         with self._lock:
-            if not self.may_exist:
-                return ""
-            try:
+            if self.may_exist:
                 self._run_through_any_proxy(self._drop)
-            except AttemptFailed as reason:
-                return str(reason)
-            self.may_exist = False
-            return ""
+                self.may_exist = False
 
     def _create(self, connection: psycopg.Connection[Any]) -> None:
         found = connection.execute(_SCHEMAS_QUERY).fetchone()

@@ -33,7 +33,7 @@ from kbpg.inventory.document import version_tuple
 from kbpg.services.alter_system import SAFE_SETTINGS
 from kbpg.services.data_directory import DataFact
 from kbpg.services.divergence import BranchFact, describe_divergence, most_written
-from kbpg.services.layout import PATRONI, host_paths
+from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import CLONING_STATE, UNCONFIRMED_PAUSE_KEY
 from kbpg.steps.resources.patroni import DynamicConfig
 
@@ -149,7 +149,7 @@ def check_postgres_running(snapshot: Snapshot) -> Iterable[Observation]:
     for host, node in snapshot.on_nodes(snapshot.ask.node).items():
         if node.is_running or node.state == CLONING_STATE or is_rejoining(snapshot, host):
             continue
-        data = snapshot.facts.get_or_none(DataFact(host_paths(snapshot.context).data_mount), host)
+        data = snapshot.facts.get_or_none(DataFact(snapshot.paths.data_mount), host)
         if data and data.is_placeholder:
             yield Observation(
                 host,

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 
 from kbpg.cluster.assessment import rules
+from kbpg.cluster.assessment.problem import ProblemKind
 from kbpg.cluster.assessment.reader import held_databases
 from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.model import ABSENT, CLUSTER
@@ -27,7 +29,7 @@ from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.pools import pool_sizes
 from kbpg.inventory.types import read_only_database_name
 from kbpg.services.haproxy import Server
-from kbpg.services.layout import HAPROXY, PGBOUNCER, host_paths
+from kbpg.services.layout import HAPROXY, PGBOUNCER
 from kbpg.services.postgres import UNLISTED_CONNECTIONS
 from kbpg.services.sql_facts import RowsFact
 from kbpg.steps.resources.patroni import NoLeftoverPgBouncerPause
@@ -44,17 +46,23 @@ OUT_OF_SERVICE_WHY = (
 ROUTING_FAULT = (*HAPROXY_DOWN, *NO_SINGLE_PRIMARY, "haproxy-route-wrong", "haproxy-no-leader")
 
 
-def check_haproxy_responding(snapshot: Snapshot) -> Iterable[Observation]:
-    for problem in snapshot.health.of_kind(rules.HAPROXY_UNRESPONSIVE):
-        proxy, why = problem.host, problem.detail
-        if snapshot.is_running(proxy, HAPROXY):
-            will = f"reapply the inventory's configuration to HAProxy on {proxy}"
+def _check_responding(
+    kind: ProblemKind, container: str, service: str, interface: str, snapshot: Snapshot
+) -> Iterable[Observation]:
+    for problem in snapshot.health.of_kind(kind):
+        proxy = problem.host
+        if snapshot.is_running(proxy, container):
+            will = f"reapply the inventory's configuration to {service} on {proxy}"
             yield Observation(
                 proxy,
-                f"HAProxy is running, but its stats endpoint is not responding: {why}",
-                last_log_lines(snapshot, proxy, HAPROXY),
-                **apply_step_remedy(proxy, HAPROXY, will, "connected clients must reconnect"),
+                f"{service} is running, but its {interface} is not responding: {problem.detail}",
+                last_log_lines(snapshot, proxy, container),
+                **apply_step_remedy(proxy, container, will, "connected clients must reconnect"),
             )
+
+
+def _write_servers(snapshot: Snapshot, proxy: str) -> list[Server]:
+    return [each for each in snapshot.haproxy_servers(proxy) or () if each.proxy == "primary"]
 
 
 def _format_server_states(servers: Iterable[Server]) -> tuple[str, ...]:
@@ -63,7 +71,7 @@ def _format_server_states(servers: Iterable[Server]) -> tuple[str, ...]:
 
 def check_haproxy_has_primary(snapshot: Snapshot) -> Iterable[Observation]:
     for proxy in (problem.host for problem in snapshot.health.of_kind(rules.NO_WRITE_ROUTE)):
-        servers = [each for each in snapshot.haproxy_servers(proxy) or () if each.proxy == "primary"]
+        servers = _write_servers(snapshot, proxy)
         leader = snapshot.primary
         about = (leader,) if leader else tuple(snapshot.context.db_names)
         remedy = (
@@ -90,7 +98,7 @@ def _format_patroni_probe_command(snapshot: Snapshot, proxy: str, host: str, pat
     where = f"{snapshot.inventory.host(host).address}:{snapshot.inventory.ports.patroni}{path}"
     if not snapshot.context.tls.rest_api_uses_tls:
         return snapshot.format_ssh_command(proxy, "curl -sSI -m 3", f"http://{where}")
-    authority = f"{host_paths(snapshot.context).haproxy_dir}/{TLS_DIRECTORY}/{CA_FILE}"
+    authority = f"{snapshot.paths.haproxy_dir}/{TLS_DIRECTORY}/{CA_FILE}"
     return snapshot.format_ssh_command(proxy, "curl -sSI -m 3", "--cacert", authority, f"https://{where}")
 
 
@@ -106,25 +114,20 @@ def check_read_write_routing(snapshot: Snapshot) -> Iterable[Observation]:
     port = snapshot.inventory.ports.primary
     for proxy in snapshot.connected_proxies:
         rows = snapshot.facts.get_or_none(snapshot.ask.views.primary, proxy)
-        up = [
-            each for each in snapshot.haproxy_servers(proxy) or () if each.proxy == "primary" and each.is_up
-        ]
+        up = [each for each in _write_servers(snapshot, proxy) if each.is_up]
         where = snapshot.host_names_by_address.get(str(rows[0][1]), str(rows[0][1])) if rows else ""
+        evidence = _format_server_states(up)
         if rows and rows[0][0]:
-            yield Observation(
-                proxy, f"port {port} routes to {where}, which is read-only", _format_server_states(up)
-            )
+            yield Observation(proxy, f"port {port} routes to {where}, which is read-only", evidence)
         elif rows and snapshot.primary not in (None, where) and not snapshot.health.state.source_nodes:
             yield Observation(
-                proxy,
-                f"port {port} routes to {where}, but {snapshot.primary} is the primary",
-                _format_server_states(up),
+                proxy, f"port {port} routes to {where}, but {snapshot.primary} is the primary", evidence
             )
         else:
             problems = [
                 each for each in snapshot.health.of_kind(rules.WRONG_WRITE_ROUTE) if each.host == proxy
             ]
-            yield from (Observation(proxy, str(each), _format_server_states(up)) for each in problems)
+            yield from (Observation(proxy, str(each), evidence) for each in problems)
 
 
 def check_query_through_haproxy(snapshot: Snapshot) -> Iterable[Observation]:
@@ -132,9 +135,7 @@ def check_query_through_haproxy(snapshot: Snapshot) -> Iterable[Observation]:
     for proxy in snapshot.connected_proxies:
         why = snapshot.query_error(snapshot.ask.views.primary, proxy)
         if why and AUTHENTICATION_FAILED not in why and snapshot.is_running(proxy, HAPROXY):
-            evidence = _format_server_states(
-                each for each in snapshot.haproxy_servers(proxy) or () if each.proxy == "primary"
-            )
+            evidence = _format_server_states(_write_servers(snapshot, proxy))
             yield Observation(proxy, f"a query through port {port} fails: {why}", evidence)
 
 
@@ -167,7 +168,7 @@ HAPROXY_CHECKS = (
         Severity.CRITICAL,
         "clients of this proxy cannot reach the database, and the state of its servers is unknown",
         "{kbpg} step 03 --host {host}",
-        check_haproxy_responding,
+        partial(_check_responding, rules.HAPROXY_UNRESPONSIVE, HAPROXY, "HAProxy", "stats endpoint"),
         explained_by=CONTAINER_FAULT,
         part=HAPROXY,
     ),
@@ -219,11 +220,9 @@ def check_interrupted_pgbouncer_pause(snapshot: Snapshot) -> Iterable[Observatio
     """Yield the proxies on which the pause guard had to resume PgBouncer, or failed to."""
     for _, found in snapshot.drifted_resources(NoLeftoverPgBouncerPause):
         resource, place = found.placed.resource, found.placed.place
-        left = (
-            resource.read_leftover_pause(snapshot.facts.for_place(place))
-            if isinstance(resource, NoLeftoverPgBouncerPause)
-            else None
-        )
+        if not isinstance(resource, NoLeftoverPgBouncerPause):
+            continue
+        left = resource.read_leftover_pause(snapshot.facts.for_place(place))
         if left is None or left.may_still_be_active(snapshot.taken or 0.0):
             continue
         ended = "it has since been resumed" if left.was_resumed else "it may still be paused"
@@ -260,19 +259,6 @@ PAUSE_CHECKS = (
 
 PGBOUNCER_DOWN = (*CONTAINER_FAULT, "pgbouncer-silent", "pgbouncer-paused")
 HAPROXY_FAULT = ("haproxy-silent", "haproxy-no-leader", "haproxy-route-wrong", "haproxy-unusable")
-
-
-def check_pgbouncer_responding(snapshot: Snapshot) -> Iterable[Observation]:
-    for problem in snapshot.health.of_kind(rules.PGBOUNCER_UNRESPONSIVE):
-        proxy, why = problem.host, problem.detail
-        if snapshot.is_running(proxy, PGBOUNCER):
-            will = f"reapply the inventory's configuration to PgBouncer on {proxy}"
-            yield Observation(
-                proxy,
-                f"PgBouncer is running, but its admin console is not responding: {why}",
-                last_log_lines(snapshot, proxy, PGBOUNCER),
-                **apply_step_remedy(proxy, PGBOUNCER, will, "connected clients must reconnect"),
-            )
 
 
 def check_pgbouncer_paused(snapshot: Snapshot) -> Iterable[Observation]:
@@ -425,8 +411,7 @@ def _listed_pool_sizes(snapshot: Snapshot) -> dict[str, int]:
 
 def _configured_database_names(snapshot: Snapshot) -> set[str]:
     """Return the databases that have their own entry in pgbouncer.ini."""
-    inventory = snapshot.inventory
-    names = {inventory.cluster.database, "postgres", *(each.name for each in inventory.databases)}
+    names = {"postgres", *snapshot.inventory.database_names}
     return names | {read_only_database_name(name) for name in names}
 
 
@@ -455,7 +440,7 @@ PGBOUNCER_CHECKS = (
         Severity.CRITICAL,
         "applications cannot connect through this proxy",
         "{kbpg} step 04 --host {host}",
-        check_pgbouncer_responding,
+        partial(_check_responding, rules.PGBOUNCER_UNRESPONSIVE, PGBOUNCER, "PgBouncer", "admin console"),
         explained_by=CONTAINER_FAULT,
         part=PGBOUNCER,
     ),
