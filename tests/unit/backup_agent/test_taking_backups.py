@@ -3,7 +3,7 @@
 import pytest
 from tests.fakes.agent_host import STANZA, backup, configure, segment
 
-from kbpg.on_host.backup import backups, cluster, replica_backup
+from kbpg.on_host.backup import backups, cluster, host, replica_backup
 from kbpg.on_host.backup.backup_watch import ARCHIVE_STALL_TIMEOUT, COPYING, BackupWatch
 from kbpg.on_host.backup.cluster import LocalStatus
 from kbpg.on_host.backup.host import ReplicaBackups
@@ -79,3 +79,12 @@ def test_a_former_primary_stops_its_backup(clock, monkeypatch):
     monkeypatch.setattr(cluster, "local_status", lambda: LocalStatus(False, 2, 0))
     with pytest.raises(AgentError, match="no longer the primary"):
         watch_for_two_hours(clock, "backup file base/1/1255")
+
+
+def test_a_primary_that_loses_power_holds_a_replicas_backup_lock_for_at_most_two_minutes():
+    argv = replica_backup._server_command(host.settings().replica_backups)
+    options = dict(each.split("=", 1) for each in argv[2:])
+    idle, interval, count = (
+        int(options[f"--tcp-keep-alive-{name}"]) for name in ("idle", "interval", "count")
+    )
+    assert idle + interval * count <= 120

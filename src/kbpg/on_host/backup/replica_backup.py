@@ -110,4 +110,8 @@ def _server_command(servers: ReplicaBackups) -> list[str]:
         f"--tls-server-port={servers.port}",
         *_tls_options("tls-server"),
         *(f"--tls-server-auth={name}=*" for name in servers.clients),
+        # A primary that loses power holds the backup lock here until its connection fails
+        "--tcp-keep-alive-idle=30",
+        "--tcp-keep-alive-interval=10",
+        "--tcp-keep-alive-count=6",
     ]
