@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context, looking
 
+from kbpg.capabilities.backup.operations import restore_copy, restore_placement
 from kbpg.capabilities.backup.operations.restore_placement import (
     CopyPlacement,
     DiskSpace,
@@ -13,7 +16,8 @@ from kbpg.capabilities.backup.operations.restore_placement import (
     has_placeholder,
     hosts_with_placeholder,
 )
-from kbpg.common.errors import HostError
+from kbpg.cluster.replicas import RoomFact
+from kbpg.common.errors import HostError, Refused
 from kbpg.engine.facts import NotKnown
 from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.layout import host_paths
@@ -65,3 +69,41 @@ def test_placeholder_check_queries_every_host_and_fails_if_one_is_unreachable() 
     answers["db-3"] = NotKnown("the SSH connection was lost")
     with pytest.raises(HostError, match="db-3: the SSH connection was lost"):
         hosts_with_placeholder(runtime)
+
+
+@pytest.fixture
+def unmeasured(monkeypatch):
+    """Return a function that makes a runtime in which the disk query fails on the given hosts."""
+    replicas = [SimpleNamespace(name=name, state="streaming") for name in ("db-2", "db-3")]
+    monkeypatch.setattr(restore_placement, "list_switchover_candidates", lambda *_: replicas)
+    paths = host_paths(context())
+    key = RoomFact(paths.data_mount, paths.pgdata).key
+
+    def make_runtime(*failing):
+        answers = dict.fromkeys(context().db_names, (WIDE.data, WIDE.free))
+        answers |= dict.fromkeys(failing, NotKnown("timed out"))
+        return looking(
+            {name: FakeHost(name) for name in answers}, context(), lambda name: {key: answers[name]}
+        )
+
+    return make_runtime
+
+
+def test_a_copy_is_placed_only_on_disks_that_were_measured(unmeasured) -> None:
+    read = restore_placement.read_primary_and_replica_disk_space
+    assert read(unmeasured("db-2"), "db-1") == {"db-1": WIDE, "db-3": WIDE}
+    with pytest.raises(Refused, match="no streaming replica on whose host"):
+        read(unmeasured("db-2", "db-3"), "db-1")
+    with pytest.raises(HostError, match="db-1: could not measure the disk space: timed out"):
+        read(unmeasured("db-1"), "db-1")
+
+
+@pytest.mark.parametrize("failing", ["db-1", "db-2"])
+def test_a_failed_disk_query_does_not_decide_about_a_placeholder(unmeasured, failing) -> None:
+    with pytest.raises(HostError, match=f"{failing}: could not measure the disk space"):
+        restore_placement.add_placeholder_if_disk_full(unmeasured(failing), "db-1", "db-2")
+
+
+def test_a_broken_disk_does_not_prevent_a_restore_without_a_primary(unmeasured, monkeypatch) -> None:
+    monkeypatch.setattr(restore_copy.agent, "call_agent", lambda *_: (1, 100))
+    assert restore_copy._most_advanced_host(unmeasured("db-1")) == "db-2"

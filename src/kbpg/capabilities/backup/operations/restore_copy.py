@@ -280,8 +280,8 @@ def _most_advanced_host(runtime: Runtime) -> str:
     """Return the db host whose own WAL extends the archive furthest."""
     names = runtime.context.topology.promotable
     ends = {name: agent.call_agent(runtime.hosts[name], FindEndOfWal()) for name in names}
-    rooms = read_disk_space_by_host(runtime, names)
-    return max(names, key=lambda name: (ends[name], rooms[name].data))
+    rooms = read_disk_space_by_host(runtime, names, optional=names)
+    return max(names, key=lambda name: (ends[name], rooms[name].data if name in rooms else 0))
 
 
 def _fetch_first_row(runtime: Runtime, host: str, query: str) -> tuple[Any, ...]:

@@ -80,11 +80,12 @@ def read_primary_and_replica_disk_space(runtime: Runtime, leading: str) -> dict[
         for each in list_switchover_candidates(runtime, leading)
         if each.state == "streaming" and each.name in runtime.hosts
     ]
-    if not fit:
+    rooms = read_disk_space_by_host(runtime, [*fit, leading], optional=fit)
+    if not any(name in rooms for name in fit):
         raise Refused(
             "there is no streaming replica on whose host a copy could be restored", hint="kbpg status"
         )
-    return read_disk_space_by_host(runtime, [*fit, leading])
+    return rooms
 
 
 def require_copy_placement(
@@ -101,11 +102,23 @@ def require_copy_placement(
     return found
 
 
-def read_disk_space_by_host(runtime: Runtime, names: Sequence[str]) -> dict[str, DiskSpace]:
+def read_disk_space_by_host(
+    runtime: Runtime, names: Sequence[str], optional: Sequence[str] = ()
+) -> dict[str, DiskSpace]:
+    """Raises `HostError` if the query fails, except on an `optional` host, which is left out."""
     paths = host_paths(runtime.context)
     fact = RoomFact(paths.data_mount, paths.pgdata)
     facts = runtime.refresh_facts(dict.fromkeys(names, (fact,)))
-    return {name: DiskSpace(*(facts.get_or_none(fact, name) or (0, 0))) for name in names}
+    found = {}
+    for name in names:
+        try:
+            found[name] = DiskSpace(*facts.get(fact, name))
+        except NotKnown as error:
+            reason = f"could not measure the disk space: {error.reason}"
+            if name not in optional:
+                raise HostError(name, reason) from None
+            runtime.say(f"warning: {name}: {reason}")
+    return found
 
 
 # --- Data directory placeholders ---
@@ -136,7 +149,7 @@ def replace_data_with_placeholder(runtime: Runtime, host: str) -> None:
 def add_placeholder_if_disk_full(runtime: Runtime, host: str, like: str) -> bool:
     """Add a placeholder on `host`, whose data was set aside, if it has no space for a clone of `like`.
 
-    Return whether it has a placeholder.
+    Return whether it has a placeholder. Raises `HostError`.
     """
     rooms = read_disk_space_by_host(runtime, [host, like])
     if rooms[host].data + rooms[host].free < disk_space_for_clone(rooms[like].data):
