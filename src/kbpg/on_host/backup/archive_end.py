@@ -52,8 +52,7 @@ def _local_segments() -> list[Path]:
 
 
 def _last_segment(repo: Repo) -> ArchivedFile | None:
-    archives = [each for stanza in repo.info() for each in stanza.get("archive") or ()]
-    name = max((each["max"] for each in archives if each.get("max")), default=None)
+    name = repo.newest_segment()
     if name is None:
         return None
     if file := repo.find_archived_files([name]).get(name):

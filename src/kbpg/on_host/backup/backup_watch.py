@@ -82,13 +82,9 @@ class BackupWatch:
                 self._archived = line
                 return
             # Later segments are no progress: they do not fill a gap
-            self._archive_stall.observe(min(self._newest_segment(), awaited[-1]))
+            self._archive_stall.observe(min(self._repo.newest_segment() or "", awaited[-1]))
         if self._archive_stall.expired():
             raise AgentError(
                 f"the WAL of the backup, up to segment {awaited[-1]}, is not being archived: "
                 f"no progress for {ARCHIVE_STALL_TIMEOUT:.0f} s"
             )
-
-    def _newest_segment(self) -> str:
-        archives = [each for stanza in self._repo.info() for each in stanza["archive"]]
-        return max((str(each["max"] or "") for each in archives), default="")

@@ -5,13 +5,14 @@ from __future__ import annotations
 import fcntl
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 
 from kbpg.on_host.backup import cluster, host, replica_backup
 from kbpg.on_host.backup.backup_watch import WAIT_OPTION, BackupWatch
 from kbpg.on_host.backup.catalog import SOURCE_REPLICA, SeenBackup
+from kbpg.on_host.backup.recovery import Progress
 from kbpg.on_host.backup.repository import Repo, page_error_options, run_pgbackrest, run_with_progress
 from kbpg.on_host.backup.schedule import full_backups_to_keep
 from kbpg.on_host.backup.spool import local_history, ready_files
@@ -22,8 +23,6 @@ BALLAST, BALLAST_SIZE = "reserved-space", 2 << 20
 """A file whose space is freed to expire a full repository: pgBackRest rewrites its index before it frees anything."""
 PREDECESSOR = "upgraded-from-"
 """Followed by a system identifier, the name of a file in the archive that `kbpg upgrade finish` writes."""
-Progress = Callable[[str, float], None]
-"""Receives the phase and its percentage."""
 _RELATION_FILE = re.compile(r"(?:global|base/(\d+)|pg_tblspc/(\d+)/[^/]+/(\d+))/(\d+)(?:_\w+)?(?:\.\d+)?$")
 
 

@@ -125,7 +125,6 @@ class Cutover:
 
     @property
     def file_name(self) -> str:
-        """Return its name in the archive."""
         time, last = ((each - EPOCH) // _MICROSECOND for each in (self.time, self.previous.time))
         return f"{self.timeline:08X}.cutover-{time}-{self.previous.timeline}-{self.previous.lsn}-{last}"
 

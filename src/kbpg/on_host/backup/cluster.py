@@ -40,7 +40,6 @@ def _superuser_password() -> str:
 
 
 def local_node_name() -> str:
-    """Return this node's name in Patroni."""
     return str(_read_patroni_config("patroni.yml")["name"])
 
 

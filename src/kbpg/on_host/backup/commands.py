@@ -128,7 +128,7 @@ HANDLERS = by_command(
     messages.PlanRestore.handled_by(lambda request: restoring.plan_restore(request.goal)),
     messages.PlanPastRestore.handled_by(lambda request: restoring.plan_restore(request.goal)),
     messages.FindCopy.handled_by(lambda _: restoring.find_copy()),
-    messages.StartCopy.handled_by(lambda _: restoring.start_restored_instance()),
+    messages.StartCopy.handled_by(lambda _: restoring.restored_instance().start()),
     messages.RemoveCopy.handled_by(lambda request: restoring.remove_copy(request.name, force=request.force)),
     messages.PrepareBootstrap.handled_by(restoring.prepare_bootstrap),
     # A replica from a backup

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from kbpg.common.durable import fsync
+from kbpg.common.durable import fsync, replace_durably
 from kbpg.on_host.codec import from_json
 from kbpg.on_host.protocol import AgentError
 
@@ -101,10 +101,9 @@ def write_state(name: str, content: dict[str, Any], *, durable: bool = False) ->
     try:
         new.write_text(json.dumps({**content, "at": timestamp()}), encoding="utf-8")
         if durable:
-            fsync(new)
-        new.replace(STATE / f"{name}.json")
-        if durable:
-            fsync(STATE)
+            replace_durably(new, STATE / f"{name}.json")
+        else:
+            new.replace(STATE / f"{name}.json")
     finally:
         new.unlink(missing_ok=True)
 

@@ -9,7 +9,7 @@ import base64
 from collections.abc import Iterator
 from pathlib import Path
 
-from kbpg.common.durable import fsync
+from kbpg.common.durable import replace_durably
 from kbpg.on_host.backup import host
 from kbpg.on_host.backup.messages import InfoKind, LostInfoFile
 from kbpg.on_host.backup.repository import ArchivedFile, Repo, is_damage
@@ -28,9 +28,8 @@ def save_copies(repo: Repo) -> None:
             raise AgentError(f"{intact.path} has changed while it was read")
         copy = _copy_path(repo, kind)
         new = copy.with_suffix(".new")
-        host.write_durably(new, content)
-        new.replace(copy)
-        fsync(copy.parent)
+        new.write_bytes(content)
+        replace_durably(new, copy)
 
 
 def find_lost(repo: Repo) -> Iterator[LostInfoFile]:

@@ -28,7 +28,6 @@ class Job:
         self._reported = float("-inf")
 
     def is_running(self) -> bool:
-        """Return whether its process is alive."""
         with self._lock.open("a") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)

@@ -379,6 +379,8 @@ class FindCopy(BackupRequest[ExistingCopy | None]):
 
 
 class StartCopy(BackupRequest[None]):
+    """The container may have been restarted."""
+
     command = "start-copy"
     timeout = LONG_TIMEOUT
 

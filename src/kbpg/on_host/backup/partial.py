@@ -264,10 +264,8 @@ def _pipe_dump(dump: list[str], dump_filter: DumpFilter, conninfo: str) -> int:
             if source.wait() == 0:
                 script.write(b"commit;\n")
         printed = _read(output)
-        if source.returncode not in (
-            0,
-            -signal.SIGPIPE,
-        ):  # with SIGPIPE, psql exited first and has the reason
+        # With SIGPIPE, psql exited first and has the reason
+        if source.returncode not in (0, -signal.SIGPIPE):
             raise AgentError(first_error(_read(dump_log).partition("pg_dump: error: ")[2]))
     if source.returncode or target.returncode or not printed.endswith("COMMIT\n"):
         raise AgentError(first_error(printed[max(printed.find("psql:"), 0) :]))

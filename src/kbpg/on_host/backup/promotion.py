@@ -76,14 +76,17 @@ def resume_archiving_and_jobs() -> None:
         host.remove_durably(host.DATA / SUSPENDED_JOBS_FILE)
 
 
+def restore_markers() -> list[Path]:
+    files = (host.DATA / host.ARCHIVE_HOLD_FILE, host.DATA / SUSPENDED_JOBS_FILE)
+    return [file for file in files if file.exists()]
+
+
 def remove_inherited_markers() -> None:
     """Delete the restore markers that a replica copied from the primary with pg_rewind or a base backup.
 
     With them it would never archive, and keep all its WAL. A copy that waits for its cutover does not stream.
     """
-    markers = [
-        file for name in (host.ARCHIVE_HOLD_FILE, SUSPENDED_JOBS_FILE) if (file := host.DATA / name).exists()
-    ]
+    markers = restore_markers()
     if not markers:
         return
     status = cluster.local_status()  # queried now: the directory may just have been swapped
@@ -135,9 +138,8 @@ def detach_from_source(copy: Instance, roles: Mapping[str, object]) -> None:
     host.remove_durably(copy.path / SUSPENDED_JOBS_FILE)
     # Dropping a subscription would otherwise drop the source's slot on the publisher
     copy.execute("update pg_subscription set subslotname = null")
-    others = set(copy.query_column("select rolname from pg_authid where rolpassword is not null")) - set(
-        roles
-    )
+    with_password = copy.query_column("select rolname from pg_authid where rolpassword is not null")
+    others = set(with_password) - set(roles)
     copy.execute("".join(f"alter role {quote_ident(name)} password null;" for name in others))
     copy.stop()
     _change_system_identifier(copy.path)

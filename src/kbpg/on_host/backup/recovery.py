@@ -8,7 +8,6 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from kbpg.common.durable import fsync
 from kbpg.common.wal import History, format_lsn, history_name, timeline_of
 from kbpg.on_host.backup import cluster, datadirs, host, tablespaces
 from kbpg.on_host.backup.catalog import SeenBackup
@@ -21,7 +20,7 @@ from kbpg.on_host.backup.wal_feeder import WalFeeder
 from kbpg.on_host.protocol import AgentError
 
 Progress = Callable[[str, float], None]
-"""Receives the phase and its percentage, many times a second. It may raise to abort the recovery."""
+"""Receives the phase and its percentage, many times a second. It may raise to abort the work."""
 PAGE_HEADER = 40
 """Bytes by which the end of one WAL record may precede the start of the next."""
 _HISTORIES = "select name, pg_read_file('pg_wal/' || name) from pg_ls_waldir() where name like '%.history'"
@@ -141,8 +140,7 @@ def _correct_timeline_history(copy: Instance) -> History:
     # An inherited line must stay as it is, or pg_rewind finds the wrong common ancestor
     kept = [line for line in history.lines if line.timeline < history.forks[-1].timeline]
     corrected = History(timeline, (*kept, history.forks[-1]))
-    file.write_text(corrected.text(), encoding="utf-8")
-    fsync(file)
+    host.write_durably(file, corrected.text().encode())
     return corrected
 
 

@@ -258,7 +258,6 @@ class ArchivedFile:
 
     @property
     def segment(self) -> str:
-        """Return the name of the WAL segment that this file holds."""
         return self.path.rpartition("/")[2][:24]
 
 
@@ -374,6 +373,10 @@ class Repo:
     def backups(self) -> list[SeenBackup]:
         """Return the stanza's backups, oldest first."""
         return [SeenBackup.parse(each) for stanza in self.info() for each in stanza.get("backup") or ()]
+
+    def newest_segment(self) -> str | None:
+        archives = [each for stanza in self.info() for each in stanza.get("archive") or ()]
+        return max((each["max"] for each in archives if each.get("max")), default=None)
 
     def backup_details(self, label: str) -> dict[str, Any]:
         """Return one backup with its tablespaces and its files with corrupt pages."""

@@ -56,7 +56,7 @@ ARCHIVE_IDLE_TIMEOUT = 2 * HEARTBEAT_INTERVAL + 5
 """Seconds without an upload after which a cluster counts as lost."""
 
 
-def _restored_instance() -> Instance:
+def restored_instance() -> Instance:
     return Instance(datadirs.copy_path(datadirs.RESTORED))
 
 
@@ -72,9 +72,8 @@ def _wal_sources(
 def _starting_point(goal: RestoreGoal, down: Collection[int] = ()) -> tuple[WalSources, PausedReplica | None]:
     if not goal.replica:
         as_of = goal.target.repository_time
-        return _wal_sources(
-            has_primary=goal.now is not None, stanza=goal.stanza, down=down, as_of=as_of
-        ), None
+        sources = _wal_sources(has_primary=goal.now is not None, stanza=goal.stanza, down=down, as_of=as_of)
+        return sources, None
     replica = PausedReplica.read()
     replica.require_before(goal.target)
     return replica.wal_sources(use_archive=goal.use_archive), replica
@@ -118,7 +117,6 @@ def _listing(sources: WalSources, info: list[dict[str, Any]], now: Position | No
 
 
 def clusters_with_backups(as_of: str | None = None) -> dict[str, str]:
-    """Return when each cluster of this name was last backed up, by system identifier."""
     newest = {
         each["name"]: SeenBackup.parse(each["backup"][-1]) for each in combined_info(as_of) if each["backup"]
     }
@@ -193,7 +191,7 @@ def find_copy() -> ExistingCopy | None:
     """Return the restore job's copy, if it is being made or can be used."""
     restore = Job(RestoreCopy.command).state()
     load = Job(LoadSelection.command).state()
-    is_complete = restore.status == DONE and _restored_instance().path.exists()
+    is_complete = restore.status == DONE and restored_instance().path.exists()
     if not is_complete and restore.status != RUNNING:
         return None
     now = time.time()
@@ -230,7 +228,7 @@ def run_restore(request: RestoreCopy) -> Recovered:
     """The job that makes the copy."""
     _stop_other_copies()
     Job(LoadSelection.command).cancel()
-    copy = _restored_instance()
+    copy = restored_instance()
     progress = with_disk_space_guard(Job(request.command).report, 1, 32 << 20)
     datadirs.force_delete_copy(copy.path)
     try:
@@ -268,7 +266,7 @@ def _recover_from_any_backup(
 
 def run_partial_load_job(request: LoadSelection) -> Loaded:
     """The job that loads part of the copy into the primary. Renaming that part uses the copy up for any other."""
-    copy = _restored_instance()
+    copy = restored_instance()
     selection = request.selection
     restore = Job(RestoreCopy.command)
     if not restore.state().selection:
@@ -286,11 +284,6 @@ def run_partial_load_job(request: LoadSelection) -> Loaded:
     (copy.path / "standby.signal").touch()
     copy.start({"hot_standby": "on", "recovery_target_timeline": "current"})
     return partial.load_selection_into_primary(copy, selection, request.primary)
-
-
-def start_restored_instance() -> None:
-    """Start the copy again after a restart of the container."""
-    _restored_instance().start()
 
 
 def prepare_cutover(name: str, roles: Mapping[str, LoginRole]) -> int:
@@ -311,7 +304,7 @@ def prepare_cutover(name: str, roles: Mapping[str, LoginRole]) -> int:
 
 def prepare_bootstrap(request: PrepareBootstrap) -> None:
     """Prepare the copy to be the first data of a new cluster; Patroni's bootstrap command only renames it."""
-    copy = _restored_instance()
+    copy = restored_instance()
     job = Job(RestoreCopy.command)
     restored = from_json(RestoreCopy, job.state().request)
     copy.start()

@@ -77,11 +77,11 @@ class RepoSchedule:
         self.gaps = []
         for gap in catalog.gaps(history):
             names = [history.segment(number, size) for number in gap]
-            for path in (
-                host.DATA / "pg_wal" / name for name in names if name not in waiting | sources.conflicts
-            ):
+            for name in names:
+                path = host.DATA / "pg_wal" / name
                 if (
-                    contains_named_segment(path, repo.stanza)
+                    name not in waiting | sources.conflicts
+                    and contains_named_segment(path, repo.stanza)
                     and host.free_bytes_above_reserve(path, host.settings().disk_reserve) > 0
                 ):
                     spool.add(path)
@@ -141,7 +141,8 @@ class BackupScheduler:
         """Poll if it is time, or if the role, the timeline or the settings have changed."""
         if status is None or (host.DATA / host.ARCHIVE_HOLD_FILE).exists():
             return
-        seen = (status.primary, status.timeline, host.settings())
+        settings = host.settings()
+        seen = (status.primary, status.timeline, settings)
         requested = host.STATE / "poll"
         if seen != self._seen:
             self._seen = seen
@@ -151,10 +152,13 @@ class BackupScheduler:
             return
         requested.unlink(missing_ok=True)
         self._next_poll = time.monotonic() + RECHECK_INTERVAL
-        state = {"leads": status.primary, "configuration": seen[2].configuration, "stanza": host.own_stanza()}
-        idle = not (
-            self._worker and self._worker.is_alive()
-        )  # before the poll, so that it sees the last backup
+        state = {
+            "leads": status.primary,
+            "configuration": settings.configuration,
+            "stanza": host.own_stanza(),
+        }
+        # Before the poll, so that it sees the last backup
+        idle = not (self._worker and self._worker.is_alive())
         try:
             info = self._poll(create=status.primary)
         except AgentError as error:
@@ -164,7 +168,7 @@ class BackupScheduler:
         taken = self.backups = backups_by_repository(info)
         if status.primary:
             state |= self._run_primary_tasks(taken, local_history(status.timeline), idle=idle)
-        if len(taken) == seen[2].repositories and not any(
+        if len(taken) == settings.repositories and not any(
             s.suspects or s.error for s in self._schedules.values()
         ):
             self._next_poll = time.monotonic() + POLL_INTERVAL

@@ -90,10 +90,7 @@ class Service:
 
     def _finish_restores(self, status: LocalStatus | None) -> None:
         """Do what a killed kbpg has left undone."""
-        held = any(
-            (host.DATA / name).exists() for name in (host.ARCHIVE_HOLD_FILE, promotion.SUSPENDED_JOBS_FILE)
-        )
-        if held and status and status.primary and cluster.holds_leader_lock(0):
+        if promotion.restore_markers() and status and status.primary and cluster.holds_leader_lock(0):
             promotion.resume_archiving_and_jobs()
         promotion.remove_inherited_markers()
         while self._leftovers:

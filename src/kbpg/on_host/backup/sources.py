@@ -181,9 +181,8 @@ class WalSources:
         number = segment_number(name, size)
         with tempfile.TemporaryDirectory() as directory:
             fetch(path := Path(directory, segment_name(1, number, size)))
-            if not contains_named_segment(
-                path, self.stanza
-            ):  # pg_receivewal creates the file before its first record
+            # pg_receivewal creates the file before its first record
+            if not contains_named_segment(path, self.stanza):
                 return 0
             # 1: it may still hold the end of a record from the segment before
             return max(

@@ -44,11 +44,9 @@ def _tablespace_links(directory: Path) -> Iterator[tuple[Path, Path, Path]]:
     """Yield each link in pg_tblspc, the tablespace's live path, and where its files are now."""
     for link in [each for each in directory.glob("pg_tblspc/[0-9]*") if each.is_symlink()]:
         target = link.readlink()
-        parts = (
-            target.parts[target.parts.index(PRIVATE_DIRECTORY) + 2 :]
-            if PRIVATE_DIRECTORY in target.parts
-            else target.parts
-        )
+        parts = target.parts
+        if PRIVATE_DIRECTORY in parts:
+            parts = parts[parts.index(PRIVATE_DIRECTORY) + 2 :]
         yield link, Path("/", *parts), _resolve_link_target(target)
 
 
@@ -124,10 +122,8 @@ def move(directory: Path, destination: Path) -> None:
 
 
 def _complete_move(link: Path, pending: Path, name: str) -> None:
-    source, target = (
-        _resolve_link_target(link.readlink()) / name,
-        _resolve_link_target(pending.readlink()) / name,
-    )
+    source = _resolve_link_target(link.readlink()) / name
+    target = _resolve_link_target(pending.readlink()) / name
     if source.exists() and not target.exists():
         try:
             target.parent.mkdir(parents=True, exist_ok=True)

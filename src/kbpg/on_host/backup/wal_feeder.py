@@ -34,7 +34,7 @@ class WalFeeder:
         self._numbers = range(
             start_lsn // self._size, sources.catalog.first_missing_segment(history, start_lsn)
         )
-        self._downloads: dict[int, Future[Path]] = {}
+        self._downloads: dict[int, Future[None]] = {}
         self._prefetch = wal_processes()
         self._finished = threading.Event()
         self.percent = 0.0
@@ -82,13 +82,13 @@ class WalFeeder:
             self.error = str(error)
         return error is None
 
-    def _download(self, path: Path) -> Path:
+    def _download(self, path: Path) -> None:
         deadline = time.monotonic() + OUTAGE_TIMEOUT
         reachable = False
         while True:
             try:
                 self._sources.fetch(path.name, path)
-                return path
+                return
             except AgentError:
                 if reachable or time.monotonic() > deadline or self._finished.wait(1):
                     raise

@@ -207,7 +207,14 @@ def discard_kept_data(ctx: typer.Context) -> None:
         Console.from_options(options) as console,
         _open_live_cluster(options, console, cuts_over=False) as runtime,
     ):
-        _discard_pre_restore_data(options, console, runtime)
+        if found := restore_undo.list_pre_restore_data(runtime):
+            what = "; ".join(f"{len(stamps)} on {name}" for name, stamps in found.items())
+            require_confirmation(
+                options, console, f"remove the data that restores replaced ({what})? an undo needs it"
+            )
+        removed = restore_undo.discard_pre_restore_data(runtime)
+        lines = [Line(f"{name}: removed {', '.join(each)}", Style.GOOD) for name, each in removed.items()]
+        console.report({"removed": removed}, lines or [Line("no data is kept from a restore")])
 
 
 @contextmanager
@@ -410,17 +417,6 @@ def _load_partial_restore(
         schema, _, name = part.partition(".")
         lines.append(Line(f"to move it back: alter table {target}.{name} set schema {schema}", Style.HINT))
     console.print_result(lines)
-
-
-def _discard_pre_restore_data(options: Options, console: Console, runtime: Runtime) -> None:
-    if found := restore_undo.list_pre_restore_data(runtime):
-        what = "; ".join(f"{len(stamps)} on {name}" for name, stamps in found.items())
-        require_confirmation(
-            options, console, f"remove the data that restores replaced ({what})? an undo needs it"
-        )
-    removed = restore_undo.discard_pre_restore_data(runtime)
-    lines = [Line(f"{name}: removed {', '.join(each)}", Style.GOOD) for name, each in removed.items()]
-    console.report({"removed": removed}, lines or [Line("no data is kept from a restore")])
 
 
 def _report_cutover(console: Console, done: CutoverResult, what: str, more: dict[str, Any]) -> None:

@@ -93,7 +93,7 @@ def _diagnose_repository_problem(ground: DrillCluster) -> str:
     except Refused:
         return ""
     state = ground.runtime.read(fact, primary)
-    if not state or not (state.error or (state.own_stanza and state.own_stanza.problems)):
+    if not state or not (state.error or state.own_stanza.problems):
         return ""
     found = diagnose_cluster(ground.context, ground.links.connected_hosts).findings_with_ids(
         "backup-repository"
@@ -153,9 +153,8 @@ def restore_verify_and_undo(scene: RunningDrill) -> None:
     """
     moment = _read_primary_clock(scene)
     scene.happened("noted", f"recovery target: {moment.at:%H:%M:%S.%f} UTC")
-    scene.workload.wait_for_clients_to_succeed(
-        moment.known, scene.clock() + 30.0
-    )  # so that each client has a later row
+    # So that each client has a later row
+    scene.workload.wait_for_clients_to_succeed(moment.known, scene.clock() + 30.0)
     runtime = scene.ground.runtime
     change = _restore_copy_to_time(runtime, moment.at)
     before = scene.clock()

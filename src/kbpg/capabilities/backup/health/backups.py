@@ -8,7 +8,6 @@ from datetime import UTC, datetime, timedelta
 from kbpg.capabilities.backup.health.promises import NEEDS_REPAIR, REPAIR
 from kbpg.capabilities.backup.health.queries import backup_state, repository_space_queries
 from kbpg.capabilities.backup.services import wal_stream
-from kbpg.capabilities.backup.services.pgbackrest import Stanza
 from kbpg.capabilities.backup.services.wal_stream import SafeFact
 from kbpg.common.units import MB
 from kbpg.engine.model import CLUSTER
@@ -62,7 +61,7 @@ def check_repositories_available(snapshot: Snapshot) -> Iterable[Observation]:
         yield Observation(
             snapshot.primary or CLUSTER, f"pgBackRest reports: {found.error}", remedy=_repair_for(found.error)
         )
-    for problem in found.own_stanza.problems if found.own_stanza else ():
+    for problem in found.own_stanza.problems:
         yield Observation(snapshot.primary or CLUSTER, problem, remedy=_repair_for(problem), subject=problem)
 
 
@@ -82,7 +81,7 @@ def _newest_backup_times(snapshot: Snapshot) -> Iterator[tuple[str, datetime | N
     found = backup_state(snapshot, snapshot.primary)
     if backup is None or found is None or found.error:
         return
-    own = found.own_stanza or Stanza(found.stanza)
+    own = found.own_stanza
     for number, repository in enumerate(backup.repositories, 1):
         if number not in own.unread:
             made = [each.ended for each in own.backups if each.repository == number and not each.error]
@@ -116,7 +115,7 @@ def check_unrestorable_backups(snapshot: Snapshot) -> Iterable[Observation]:
     Damaged files are only a notice here. They break the promise of restores until there is a newer backup.
     """
     found = backup_state(snapshot, snapshot.primary)
-    backups = found.own_stanza.backups if found and found.own_stanza else ()
+    backups = found.own_stanza.backups if found else ()
     is_promise_broken = found and any(each.problem for each in found.verdicts)
     for each in backups:
         if each.damaged and not any(_supersedes_damaged_backup(later, each) for later in backups):
@@ -159,7 +158,7 @@ def check_last_backup_failed(snapshot: Snapshot) -> Iterable[Observation]:
 def check_incomplete_restore_tests(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts whose last restore test failed for a local reason, until a later test passes on any host."""
     primary = backup_state(snapshot, snapshot.primary)
-    backups = primary.own_stanza.backups if primary and primary.own_stanza else ()
+    backups = primary.own_stanza.backups if primary else ()
     for host in snapshot.connected_db_hosts:
         found = backup_state(snapshot, host)
         test = found.failed_test if found else None
@@ -170,7 +169,7 @@ def check_incomplete_restore_tests(snapshot: Snapshot) -> Iterable[Observation]:
 def check_repository_space(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the `host` and `directory` repositories that may be too full for the next full backup."""
     found = backup_state(snapshot, snapshot.primary)
-    backups = found.own_stanza.backups if found and found.own_stanza else ()
+    backups = found.own_stanza.backups if found else ()
     for host in (*snapshot.primaries[:1], *snapshot.connected_proxies):
         for number, fact in repository_space_queries(snapshot.context, host).items():
             free = snapshot.facts.get_or_none(fact, host)

@@ -46,8 +46,8 @@ class BackupSummary:
     @classmethod
     def from_backup_state(cls, state: BackupState) -> BackupSummary:
         own = state.own_stanza
-        good = [each for each in own.backups if each.usable] if own else []
-        problem = state.error or "; ".join(own.problems if own else ()) or None
+        good = [each for each in own.backups if each.usable]
+        problem = state.error or "; ".join(own.problems) or None
         if not good:
             return cls(problem=problem, gaps=state.gaps)
         continuous = [each for each in good if state.is_wal_continuous_since(each)]

@@ -22,6 +22,7 @@ from kbpg.cluster.replicas import find_primary
 from kbpg.common.errors import HostError, Refused
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Writer
+from kbpg.inventory.backup import Backup
 from kbpg.on_host.backup.catalog import SeenBackup
 from kbpg.on_host.backup.messages import (
     NO_BACKUP_YET,
@@ -56,12 +57,13 @@ class RepositoryContents:
         return self.repositories[number - 1] if number <= len(self.repositories) else str(number)
 
 
-def require_backups(runtime: Runtime) -> None:
+def require_backups(runtime: Runtime) -> Backup:
     if runtime.context.inventory.backup is None:
         raise Refused(
             "this cluster has no backups",
             hint="add `backup: {repositories: [{type: host}]}` to the inventory, then: kbpg apply-all",
         )
+    return runtime.context.inventory.backup
 
 
 def _primary_host(runtime: Runtime) -> Writer:
@@ -85,7 +87,6 @@ def read_repository_contents(runtime: Runtime, as_of: str | None = None) -> Repo
 
 def _read_repository_contents_from(runtime: Runtime, name: str, as_of: str | None) -> RepositoryContents:
     found = agent.call_agent(runtime.hosts[name], ListPastBackups(as_of) if as_of else ListBackups())
-    backup = runtime.context.inventory.backup
     every = parse_stanzas(found.info)
     own = next((each for each in every if each.name == found.stanza), Stanza(found.stanza))
     fact = SafeFact(runtime.context.superuser_login())
@@ -101,7 +102,7 @@ def _read_repository_contents_from(runtime: Runtime, name: str, as_of: str | Non
     return RepositoryContents(
         replace(own.with_verdicts(found.verdicts), problems=(*own.problems, *problems)),
         [each for each in every if each is not own],
-        [each.type for each in backup.repositories] if backup else [],
+        [each.type for each in require_backups(runtime).repositories],
         found.window,
         found.gaps,
         safe.recoverable_until(datetime.now(UTC)) if safe else None,
@@ -142,9 +143,8 @@ class RepairResult:
 
 
 def repair(runtime: Runtime) -> RepairResult:
-    require_backups(runtime)
-    backup = runtime.context.inventory.backup
-    restored = repair_repositories(runtime, backup.repositories if backup else ())
+    backup = require_backups(runtime)
+    restored = repair_repositories(runtime, backup.repositories)
     primary, _ = current_primary(runtime)
     return RepairResult(restored, repair_wal_archive(runtime) if primary else [])
 

@@ -2,7 +2,7 @@
 
 Such a replica's data is removed only while the primary and another replica are running. The old primary keeps its
 data until `kbpg restore discard`; if its disk has no space for a clone as well, it is not a replica until then. In
-both cases a placeholder replaces the data directory (`backup.agent.datadirs.add_placeholder`), so that Patroni stays
+both cases a placeholder replaces the data directory (`datadirs.add_placeholder`), so that Patroni stays
 a Raft member but does not clone.
 """
 

@@ -70,7 +70,7 @@ def copy_location_command(runtime: Runtime, change: Cutover) -> str:
     """Return a shell command, for the copy's host, that prints where the copy is.
 
     `beside`: next to the host's own data. `instead`: in its place. `led`: it has held the leader lock, for which
-    `archive.hold` was removed (`backup.agent.host.HOLD`). Nothing is printed while it is being moved.
+    `archive.hold` was removed (`ARCHIVE_HOLD_FILE`). Nothing is printed while it is being moved.
     """
     paths = host_paths(runtime.context)
     beside = f"{paths.data_mount}/copy-{COPY}" if change.name == COPY else f"{paths.pgdata}.{change.name}"

@@ -85,7 +85,11 @@ class ReadableBackups(Requirement):
             for name, head in facts.get(self._there).items()
             if not is_readable_with_key(head, self._key)
         ]
-        return [*unreadable, self._hint] if unreadable else []
+        hint = (
+            f"hint: set {BACKUP_KEY} to their key, choose another path in backup.repositories, or remove "
+            f"{self._path} yourself; kbpg does not delete these backups"
+        )
+        return [*unreadable, hint] if unreadable else []
 
     def _describe_unreadable_stanza(self, name: str, head: bytes) -> str:
         if not head.startswith(ENCRYPTED_HEADER):
@@ -95,13 +99,6 @@ class ReadableBackups(Requirement):
         else:
             how = f"{OTHER_KEY} in {self._credentials}"
         return f"{self._path}/backup/{name}: the backups of an earlier cluster {how}"
-
-    @property
-    def _hint(self) -> str:
-        return (
-            f"hint: set {BACKUP_KEY} to their key, choose another path in backup.repositories, or remove "
-            f"{self._path} yourself; kbpg does not delete these backups"
-        )
 
 
 class NoBackupsElsewhere(Requirement):

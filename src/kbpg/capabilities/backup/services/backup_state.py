@@ -86,20 +86,18 @@ class BackupState:
     """What the agent on a db host last reported. Only the primary reports `gaps`, `corrupt` and `backup_error`.
 
     `error` is why it could not read the repositories, `configuration` the digest of the files it used.
-    `first_segments` has the first WAL segment that each backup needs, by repository and label. `configured_for` is
-    the age of the agent's settings in seconds, and `now` the host's Unix time.
+    `configured_for` is the age of the agent's settings in seconds, and `now` the host's Unix time.
     """
 
     at: datetime
     leads: bool
     error: str
     stanza: str
-    stanzas: Sequence[Stanza] = field(default=())
+    stanzas: Sequence[Stanza] = ()
     configuration: str = ""
     gaps: tuple[ArchiveGap, ...] = ()
     corrupt: tuple[str, ...] = ()
     backup_error: str = ""
-    first_segments: Mapping[tuple[int, str], str] = field(default_factory=dict)
     archive: ArchiveState = field(default_factory=ArchiveState)
     failed_test: FailedRestoreTest | None = None
     restored_copy: bool = False
@@ -109,17 +107,15 @@ class BackupState:
     space: Mapping[int, SpaceRecord] = field(default_factory=dict)
 
     @property
-    def own_stanza(self) -> Stanza | None:
-        """This cluster's stanza; None until it is created."""
-        return next(
-            (each.with_verdicts(self.verdicts) for each in self.stanzas if each.name == self.stanza), None
-        )
+    def own_stanza(self) -> Stanza:
+        """This cluster's stanza; empty until it is created."""
+        own = next((each for each in self.stanzas if each.name == self.stanza), Stanza(self.stanza))
+        return own.with_verdicts(self.verdicts)
 
     def is_wal_continuous_since(self, backup: SeenBackup) -> bool:
         """Return whether the backup's repository is known to have no gap from that backup on."""
-        first = self.first_segments.get((backup.repository, backup.label), "")
         gaps = [gap for gap in self.gaps if gap.repository == backup.repository]
-        return self.leads and all(gap.covered and gap.last < first for gap in gaps)
+        return self.leads and all(gap.covered and gap.last < backup.start_segment for gap in gaps)
 
 
 @dataclass(frozen=True)
@@ -165,7 +161,6 @@ class BackupStateFact(ShellFact[BackupState | None]):
                 gaps=tuple(map(_parse_gap, found.get("gaps") or ())),
                 corrupt=tuple(map(str, found.get("corrupt") or ())),
                 backup_error=str(found.get("backup_error") or ""),
-                first_segments=_parse_first_segments(found),
                 archive=_parse_archive_state(archive, int(now)),
                 failed_test=_parse_failed_restore_test(restore_test),
                 restored_copy=bool(copy.strip()),
@@ -204,17 +199,6 @@ def _parse_gap(found: Mapping[str, Any]) -> ArchiveGap:
     return ArchiveGap(
         int(found["repository"]), str(found["first"]), str(found["last"]), bool(found["covered"])
     )
-
-
-def _parse_first_segments(state: Mapping[str, Any]) -> dict[tuple[int, str], str]:
-    return {
-        (int(each["database"].get("repo-key") or 1), str(each["label"])): str(
-            each["archive"].get("start") or ""
-        )
-        for stanza in state["info"]
-        if stanza["name"] == state["stanza"]
-        for each in stanza.get("backup") or ()
-    }
 
 
 def _parse_archive_state(text: str, now: int) -> ArchiveState:

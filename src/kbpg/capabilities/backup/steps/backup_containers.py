@@ -185,13 +185,8 @@ def agent_resources(context: Context, host: Host) -> list[Resource]:
     containers: list[Resource] = []
     for name in dict.fromkeys((PGBACKREST, pgbackrest.backup_container_name(context))):
         spec = replace(agent_container_spec(context, name, mounts), restart_for=code[:12])
-        containers.append(
-            BackgroundContainer(
-                spec,
-                ContainersFact((name,)),
-                ContainerConfiguration(name, paths.loaded_config_marker(name), code),
-            )
-        )
+        config = ContainerConfiguration(name, paths.loaded_config_marker(name), code)
+        containers.append(BackgroundContainer(spec, ContainersFact((name,)), config))
     unused = (f"repo{number + 1}.conf" for number in range(MAX_REPOSITORIES))
     return [
         *(
@@ -235,11 +230,7 @@ def repositories_reachable_probe(context: Context) -> Probe:
         standby = facts.get(node, leader).is_standby_leader
         if found is None or not (found.leads or standby) or found.configuration != configured[leader]:
             raise NotKnown(f"{leader} has not checked the repositories yet")
-        return {
-            "repositories": found.error
-            or "; ".join(found.own_stanza.problems if found.own_stanza else ())
-            or "reachable"
-        }
+        return {"repositories": found.error or "; ".join(found.own_stanza.problems) or "reachable"}
 
     sources = [(name, fact) for name in context.db_names for fact in (node, state)]
     evidence = partial(_agent_log_lines, context)

@@ -112,10 +112,8 @@ def _streaming_probe(context: Context, keeper: Host) -> Probe:
     safe = SafeFact(context.superuser_login())
 
     def read_state(facts: Facts) -> State:
-        return {
-            "streaming": facts.get(safe, primary_from_facts(facts, node, context.db_names)).streamed
-            is not None
-        }
+        primary = primary_from_facts(facts, node, context.db_names)
+        return {"streaming": facts.get(safe, primary).streamed is not None}
 
     return Probe(
         f"{keeper.name} receives WAL",
