@@ -13,7 +13,7 @@ from kbpg.common.errors import Refused
 from kbpg.common.meter import Meter, StallTimer, format_bytes
 from kbpg.common.wal import PARTIAL_RECORD
 from kbpg.engine.model import Runtime
-from kbpg.services.patroni import NodeFact, NodeStatus
+from kbpg.services.patroni import NodeStatus, read_nodes
 
 STALL_TIMEOUT = 15.0
 REPLAY_SHARE = 0.75
@@ -79,7 +79,4 @@ def _require_short_replay(runtime: Runtime, backlog: int, bytes_per_second: floa
 
 
 def _read_most_advanced(runtime: Runtime, names: Sequence[str]) -> NodeStatus | None:
-    fact = NodeFact(runtime.context.inventory.ports.patroni)
-    facts = runtime.refresh_facts(dict.fromkeys(names, (fact,)))
-    statuses = [status for name in names if (status := facts.get_or_none(fact, name))]
-    return max(statuses, key=lambda status: status.current_lsn, default=None)
+    return max(read_nodes(runtime, names).values(), key=lambda status: status.current_lsn, default=None)

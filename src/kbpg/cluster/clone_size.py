@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from kbpg.cluster.replicas import ReplicaState, RoomFact, check_disk_space_for_clone, disk_space_for_clone
-from kbpg.common.errors import HostError, Refused
+from kbpg.common.errors import Refused
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Output
@@ -47,10 +47,6 @@ class FileSystemFact(ShellFact[tuple[int, int]]):
 
     path: str
     live = True
-
-    @property
-    def key(self) -> str:
-        return f"file system:{self.path}"
 
     @property
     def script(self) -> str:
@@ -107,15 +103,12 @@ def _read_clone_by_file_system(
         return {data_mount: seen}
     sizes = _tablespace_sizes_fact(runtime)
     source_sizes = _tablespace_sizes_fact(source)
-    asked = seen.single_primary
-    try:
-        on_primary = source.refresh_facts({asked: (source_sizes,)}).get(source_sizes, asked)
-        asked, disks = seen.host, [FileSystemFact(path) for path in (data_mount, *on_primary)]
-        facts = runtime.refresh_facts({asked: (sizes, *disks)})
-        file_systems = {disk.path: facts.get(disk, asked) for disk in disks}
-        return group_by_file_system(seen, data_mount, on_primary, facts.get(sizes, asked), file_systems)
-    except NotKnown as unknown:
-        raise HostError(asked, unknown.reason, hint="kbpg diagnose") from None
+    primary = seen.single_primary
+    on_primary = source.refresh_facts({primary: (source_sizes,)}).require(source_sizes, primary)
+    disks = [FileSystemFact(path) for path in (data_mount, *on_primary)]
+    facts = runtime.refresh_facts({seen.host: (sizes, *disks)})
+    file_systems = {disk.path: facts.require(disk, seen.host) for disk in disks}
+    return group_by_file_system(seen, data_mount, on_primary, facts.require(sizes, seen.host), file_systems)
 
 
 def group_by_file_system(

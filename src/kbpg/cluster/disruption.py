@@ -12,7 +12,7 @@ from kbpg.common.local import format_kbpg_command
 from kbpg.engine.facts import merge_facts
 from kbpg.engine.model import Runtime
 from kbpg.services.layout import HAPROXY, PATRONI, PGBOUNCER
-from kbpg.services.patroni import NodeFact
+from kbpg.services.patroni import read_nodes
 
 PROXY_SERVICES = (HAPROXY, PGBOUNCER)
 
@@ -42,9 +42,7 @@ def find_failures(runtime: Runtime, stopping: Collection[Service]) -> list[Verif
     A node that does not work is left out: stopping it loses nothing, and may be its repair.
     """
     context = runtime.context
-    node = NodeFact(context.inventory.ports.patroni)
-    facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
-    statuses = {name: status for name in context.db_names if (status := facts.get_or_none(node, name))}
+    statuses = read_nodes(runtime, context.db_names)
     working = [name for name, status in statuses.items() if status.is_primary or status.receiving]
     primary = next((name for name in working if statuses[name].is_primary), None)
 

@@ -11,7 +11,7 @@ from kbpg.common.meter import Meter, StallTimer
 from kbpg.common.wait import Poll
 from kbpg.engine.model import Runtime
 from kbpg.services.node_work import Activity, NodeWork, NodeWorkFact, Process
-from kbpg.services.patroni import CLONING_STATE, NodeFact, NodeStatus
+from kbpg.services.patroni import CLONING_STATE, NodeFact, NodeStatus, read_nodes
 from kbpg.services.sql_facts import RowsFact
 
 SAMPLE_INTERVAL = 3.0
@@ -152,11 +152,10 @@ class NodeProgress:
     def _find_primary(self) -> None:
         """Query all nodes only while it is unknown, because one that hangs would delay every sample."""
         candidates = self._connected([self._primary] if self._primary else self._nodes)
-        facts = self._runtime.refresh_facts(dict.fromkeys(candidates, (self._status,)))
         self._primary = None
         self._primary_lsn = 0
-        for name in candidates:
-            if (status := facts.get_or_none(self._status, name)) and status.is_primary:
+        for name, status in read_nodes(self._runtime, candidates).items():
+            if status.is_primary:
                 self._primary = name
                 self._primary_lsn = status.current_lsn
 

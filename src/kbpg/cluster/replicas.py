@@ -13,9 +13,9 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact, merge_facts
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Output
+from kbpg.services.connectivity import is_listening
 from kbpg.services.consensus import consensus_state, consensus_store, member_status_fact
-from kbpg.services.data_directory import DataFact, Ownership, check_data_ownership, ownership_record_path
-from kbpg.services.files import FileFact
+from kbpg.services.data_directory import DataFact, Ownership, check_data_ownership, cluster_record_fact
 from kbpg.services.haproxy import SHOW_SERVERS_STATE, parse_server_state_column
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import (
@@ -491,7 +491,7 @@ class ReplicaInspector:
         self.node = NodeFact(ports.patroni)
         self.member = member_status_fact(context)
         self._data = DataFact(paths.data_mount)
-        self._record = FileFact(ownership_record_path(context.inventory.cluster.base_dir))
+        self._record = cluster_record_fact(context.inventory)
         self._room = RoomFact(paths.data_mount, paths.pgdata)
         self._self = recovery_state_fact(context)
 
@@ -547,10 +547,5 @@ class ReplicaInspector:
 
     def _can_connect_to_primary(self, runtime: Runtime, leader: str) -> bool:
         address = str(self._context.inventory.host(leader).address)
-        try:
-            runtime.hosts[self._host].open_tcp(
-                self._context.inventory.ports.postgresql, address=address
-            ).close()
-        except (ConnectionError, TimeoutError):
-            return False
-        return True
+        port = self._context.inventory.ports.postgresql
+        return is_listening(runtime.hosts[self._host], address, port, timeout=5.0)

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any, ClassVar, Generic, TypeVar, cast
 
+from kbpg.common.errors import HostError
 from kbpg.engine.transport.host import Output, Reader
 from kbpg.engine.transport.rest import REQUEST_TIMEOUT
 from kbpg.engine.transport.sql import Login
@@ -229,6 +230,13 @@ class Facts:
             return self.get(fact, host)
         except NotKnown:
             return None
+
+    def require(self, fact: Fact[T_co], host: str) -> T_co:
+        """Like `get`, but raises `HostError`."""
+        try:
+            return self.get(fact, host)
+        except NotKnown as unknown:
+            raise HostError(host, unknown.reason, hint="kbpg diagnose") from None
 
     def was_queried(self, fact: Fact[object], host: str) -> bool:
         """Return whether the fact was queried on `host`, successfully or not."""

@@ -344,9 +344,6 @@ class FactGatherer:
         )
 
 
-# --- Sites outside an engine run ---
-
-
 def make_cluster_runtime(
     context: Context,
     hosts: Mapping[str, Writer],

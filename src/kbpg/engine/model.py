@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from kbpg.inventory.admissions import Admission
 
 
-# --- Sites ---
+# --- Runtime ---
 
 
 POLL_INTERVAL = 0.25
@@ -354,6 +354,20 @@ class Requirement(Resource):
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         raise Refused(f"the requirement {self.id} is not met", detail=self.problem(runtime.facts))
+
+
+class PlanNotes(Requirement):
+    """Always met: it carries the notes that `plan` shows."""
+
+    def __init__(self, id_: str, notes: Iterable[str]) -> None:
+        self.id = id_
+        self._notes = list(notes)
+
+    def problem(self, facts: Facts) -> list[str]:
+        return []
+
+    def plan_notes(self, facts: Facts) -> list[str]:
+        return self._notes
 
 
 @dataclass(frozen=True)

@@ -30,7 +30,7 @@ from kbpg.services.installed_certificates import CA_RELOAD_STATE
 from kbpg.services.layout import HAPROXY, OWNER, PATRONI, PGBOUNCER, host_paths
 from kbpg.services.patroni import ConfigFact
 from kbpg.steps import PATRONI as PATRONI_STEP
-from kbpg.steps.node import HA_LOOP_MARGIN, IS_START_DELAYED, RELOAD_POSTGRESQL, CertificateFile
+from kbpg.steps.node import IS_START_DELAYED, RELOAD_POSTGRESQL, CertificateFile, await_certificate
 from kbpg.steps.rotation import certificate_steps
 
 FORMER_CA, FORMER_CERTIFICATE = "former-ca.crt", "former.pem"
@@ -165,18 +165,12 @@ def _await_consensus_store(runtime: Runtime, name: str) -> None:
 def _reload_node(runtime: Runtime, name: str) -> None:
     """Patroni ignores the certificate in a cycle in which it has loaded another change, so it is asked repeatedly."""
     host = runtime.hosts[name]
-    inventory = runtime.context.inventory
-    expected = "".join(runtime.context.pki.hosts[name].certificate.decode().split())
-
-    def presents_certificate() -> bool:
-        shown = rest.fetch_server_certificate(host, inventory.ports.patroni)
-        return shown is None or "".join(shown.split()) in expected
-
+    expected = runtime.context.pki.hosts[name].certificate.decode()
     host.run(["docker", "exec", PATRONI, "sh", "-c", RELOAD_POSTGRESQL], check=False)
     for _ in Poll(RELOAD_TIMEOUT, 0):
         if not host.run(IS_START_DELAYED, check=False).ok:
             host.run(signal_container_command(PATRONI, "HUP"), check=False)
-        if Poll(inventory.timers.loop_wait + HA_LOOP_MARGIN, 0.2).until(presents_certificate, OSError):
+        if await_certificate(runtime.context, host, expected):
             return
     raise HostError(
         name, "Patroni does not present its new certificate", hint=f"kbpg logs --host {name} patroni"

@@ -513,19 +513,9 @@ def build_setting_rows(present: Mapping[str, Any], wanted: Mapping[str, Any]) ->
     have = flatten_config({key: value for key, value in present.items() if key not in UNMANAGED_KEYS})
     want = flatten_config(wanted)
     keys = sorted({*have, *want}, key=lambda key: (key.count("."), key))
-    found = [SettingRow(key, _str_or_none(have.get(key)), _str_or_none(want.get(key))) for key in keys]
+    found = [SettingRow(key, have.get(key), want.get(key)) for key in keys]
     others = flatten_config({key: value for key, value in present.items() if key in UNMANAGED_KEYS})
-    return [
-        *found,
-        *(
-            SettingRow(key, _str_or_none(value), None, left_alone=True)
-            for key, value in sorted(others.items())
-        ),
-    ]
-
-
-def _str_or_none(value: object) -> str | None:
-    return None if value is None else str(value)
+    return found + [SettingRow(key, value, None, left_alone=True) for key, value in sorted(others.items())]
 
 
 def _pending_restart_parameters(

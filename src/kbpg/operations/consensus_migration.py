@@ -23,13 +23,14 @@ from kbpg.engine.model import ABSENT, CONTROLLER, Change, Impact, Placed, Runtim
 from kbpg.inventory.model import ConsensusName
 from kbpg.operations.consensus import store_operations
 from kbpg.operations.consensus_bridge import Bridge
+from kbpg.services.connectivity import is_listening
 from kbpg.services.consensus_record import ConsensusRecord, with_store
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SPEC
 from kbpg.services.installed_certificates import certificate_facts, empty_hosts
 from kbpg.services.layout import BRIDGE, PATRONI, PATRONI_STOP_TIMEOUT, RAFT_VOTER
-from kbpg.services.membership import find_unlisted_hosts, is_listening, membership_facts
+from kbpg.services.membership import find_unlisted_hosts, membership_facts
 from kbpg.services.node_package import NODE_ZIP
-from kbpg.services.patroni import NodeFact
+from kbpg.services.patroni import read_nodes
 from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.services.state_file import CONSENSUS_STATE
 from kbpg.steps import consensus
@@ -76,7 +77,6 @@ class Migration:
         self._new = with_store(runtime.context, store)
         self._bridge = Bridge(self._old, self._new)
         self._hosts = [name for name in runtime.context.db_names if name in runtime.hosts]
-        self._node = NodeFact(runtime.context.inventory.ports.patroni)
 
     def run(self) -> ConsensusRecord:
         """Return the new record. Raises `KbpgError`."""
@@ -190,10 +190,8 @@ class Migration:
     def _await_moved_nodes(self) -> None:
         moved = set(self._hosts) - set(self._unmoved_hosts())
         for _ in poll_while_advancing(self._runtime, moved, REJOIN_TIMEOUT):
-            facts = self._runtime.refresh_facts(dict.fromkeys(moved, (self._node,)))
-            if all(
-                (n := facts.get_or_none(self._node, each)) and (n.receiving or n.is_primary) for each in moved
-            ):
+            nodes = read_nodes(self._runtime, moved)
+            if nodes.keys() == moved and all(node.receiving or node.is_primary for node in nodes.values()):
                 break
 
     def _require_primary(self) -> str:

@@ -126,8 +126,12 @@ def why_not_recover(context: Context, seen: RecoveredSecrets) -> Refused | None:
             detail=silent,
             hint="bring back a host that has them, or restore the file from your own copy",
         )
-    if find_invalid_passwords(seen.passwords):
-        return _invalid_passwords_error(seen)
+    if invalid := find_invalid_passwords(seen.passwords):
+        return Refused(
+            "the passwords in use are not valid in a credentials file",
+            detail=[f"{name} {why}" for name, why in invalid.items()],
+            hint="change them with kbpg psql and in the hosts' files, then try again",
+        )
     written = _external_secrets_in_file(context).get(BACKUP_KEY)
     used = seen.external_secrets.get(BACKUP_KEY)
     if written and used and written != used:
@@ -149,14 +153,6 @@ def why_not_recover(context: Context, seen: RecoveredSecrets) -> Refused | None:
             hint="they were changed manually; change them back with kbpg psql, then try again",
         )
     return None
-
-
-def _invalid_passwords_error(seen: RecoveredSecrets) -> Refused:
-    return Refused(
-        "the passwords in use are not valid in a credentials file",
-        detail=[f"{name} {why}" for name, why in find_invalid_passwords(seen.passwords).items()],
-        hint="change them with kbpg psql and in the hosts' files, then try again",
-    )
 
 
 def service_roles(inventory: Inventory) -> dict[str, str]:

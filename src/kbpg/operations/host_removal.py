@@ -26,10 +26,11 @@ from kbpg.inventory.model import Inventory
 from kbpg.operations import uninstall
 from kbpg.operations.consensus import store_operations
 from kbpg.services.checkpointer import stop_patroni_container
+from kbpg.services.connectivity import is_listening
 from kbpg.services.consensus import consensus_store
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PGBACKREST, PGBACKREST_SERVER, host_paths
-from kbpg.services.membership import UnlistedHost, is_listening
+from kbpg.services.membership import UnlistedHost
 from kbpg.services.patroni import ConfigFact, NodeFact, streaming_replicas
 from kbpg.services.raft import move_raft_directory_aside
 from kbpg.services.sql_facts import RowsFact

@@ -16,7 +16,7 @@ import yaml
 
 from kbpg.cluster.consensus_members import read_consensus
 from kbpg.cluster.node_progress import poll_while_advancing
-from kbpg.cluster.patroni_change import request_patroni_change
+from kbpg.cluster.patroni_change import ELECTION_TIMEOUT, request_patroni_change
 from kbpg.cluster.replicas import ReplicaInspector, why_not_stop_patroni
 from kbpg.cluster.workflow import OpeningSession, UnfinishedWork
 from kbpg.common.errors import HostError, NotConverged, Refused
@@ -31,14 +31,14 @@ from kbpg.engine.transport.trust import OLD_SUFFIX
 from kbpg.operations.reinit import CLONE_STALL_TIMEOUT, patroni_stopped
 from kbpg.services.checkpointer import restart_patroni_container, stop_patroni_container
 from kbpg.services.consensus import Raft, member_addresses
-from kbpg.services.data_directory import DataFact, Ownership, ownership_record_path
+from kbpg.services.data_directory import DataFact, Ownership, cluster_record_fact
 from kbpg.services.docker import DB_CONTAINERS
-from kbpg.services.files import FileFact, directory_timestamp
+from kbpg.services.files import directory_timestamp
 from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.layout import OWNER, PATRONI, host_paths
 from kbpg.services.membership import find_unlisted_hosts, membership_facts
 from kbpg.services.node_package import REPLICA_GUARD, guard_of
-from kbpg.services.patroni import NodeFact, NodeStatus, streaming_replicas
+from kbpg.services.patroni import NodeFact, NodeStatus, read_nodes, streaming_replicas
 from kbpg.services.quorum import Consensus
 from kbpg.services.raft import move_raft_directory_aside, rebuild_start_time
 from kbpg.services.sql_facts import RowsFact
@@ -271,8 +271,6 @@ PROMOTION_TIMEOUT = 120.0
 """Seconds without progress until the first node has failed to become the primary. It replays its WAL first."""
 AUTO_JOIN_SECONDS = 5.0
 """Seconds for a partner to join by itself before it is added explicitly."""
-ELECTION_TIMEOUT = 6.0
-"""Seconds without a quorum before it counts as lost: an election takes under 2 s."""
 
 _SENDER = "select coalesce(sender_host, '') from pg_stat_wal_receiver where status = 'streaming'"
 
@@ -336,7 +334,7 @@ class Rebuild:
         self._raft = paths.raft_dir
         self._config = f"{paths.patroni_dir}/patroni.yml"
         self._secrets = f"{paths.patroni_dir}/{SECRETS_FILE}"
-        self._record = FileFact(ownership_record_path(paths.base))
+        self._record = cluster_record_fact(runtime.context.inventory)
         self._data = DataFact(paths.data_mount)
         self._node = NodeFact(runtime.context.inventory.ports.patroni)
         self._haproxy = HaproxyFact(runtime.context.inventory.ports.stats)
@@ -363,7 +361,7 @@ class Rebuild:
             started = started or rebuild_start_time(left)
         lost = tuple(name for name in self._voters if name not in runtime.hosts)
         lost += self._former_voters()
-        nodes = self._read_node_statuses()
+        nodes = read_nodes(self.runtime, self.names)
         leaders = tuple(name for name, node in nodes.items() if node.is_primary)
         return BeforeRebuild(
             consensus,
@@ -428,10 +426,6 @@ class Rebuild:
             elif rows is None and name in nodes and nodes[name].receiving:
                 found[name] = ""
         return found
-
-    def _read_node_statuses(self) -> dict[str, NodeStatus]:
-        facts = self.runtime.refresh_facts(dict.fromkeys(self.names, (self._node,)))
-        return {name: found for name in self.names if (found := facts.get_or_none(self._node, name))}
 
     def _read_wal_positions(self, states: Mapping[str, str]) -> dict[str, WalPosition | str]:
         """Return each node's WAL position, or why it is unknown. Reading it needs Docker."""
@@ -561,7 +555,7 @@ class Rebuild:
         host.write(self._config, text.encode(), owner=OWNER, mode=0o600)
 
     def _is_primary_with_quorum(self, name: str) -> bool:
-        node = self._read_node_statuses().get(name)
+        node = read_nodes(self.runtime, self.names).get(name)
         status = read_consensus(self.runtime).responding_members.get(name)
         return bool(node and node.is_primary and status and status.has_quorum)
 

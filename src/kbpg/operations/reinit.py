@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any
 
 from kbpg.cluster.clone_size import require_disk_space
 from kbpg.cluster.node_progress import poll_while_advancing
@@ -18,7 +17,6 @@ from kbpg.cluster.replicas import (
 )
 from kbpg.cluster.restart import await_rewind
 from kbpg.common.errors import HostError, KbpgError, NotConverged, Refused
-from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
 from kbpg.operations.tablespaces import FILE_OPERATION_TIMEOUT, clear_tablespaces, read_tablespace_locations
 from kbpg.services.checkpointer import restart_patroni_container, stop_patroni_container
@@ -157,7 +155,7 @@ def patroni_stopped(runtime: Runtime, host: str) -> Iterator[None]:
     Docker does not restart a container that was stopped explicitly. Raises the first error; if the start fails too,
     that is added to its details.
     """
-    there = PATRONI in _inspect_containers(runtime, host, DB_CONTAINERS)
+    there = PATRONI in runtime.refresh_facts({host: (DB_CONTAINERS,)}).require(DB_CONTAINERS, host)
     # A stop that times out may still complete later, and a plain start before that would do nothing
     again = ["restart", "--time", str(PATRONI_STOP_TIMEOUT)]
     try:
@@ -223,14 +221,6 @@ def require_safe_to_stop_patroni(runtime: Runtime, watch: ReplicaInspector, seen
         raise Refused(f"refusing to stop Patroni on {seen.host}: {why}", hint="kbpg consensus status")
 
 
-def _inspect_containers(runtime: Runtime, host: str, fact: ContainersFact) -> Mapping[str, Mapping[str, Any]]:
-    """Return the host's current containers, by name. Raises `HostError` if Docker does not respond."""
-    try:
-        return runtime.refresh_facts({host: (fact,)}).get(fact, host)
-    except NotKnown as silence:
-        raise HostError(host, silence.reason, hint="kbpg diagnose") from None
-
-
 def await_streaming(
     runtime: Runtime,
     host: str,
@@ -293,7 +283,7 @@ def start_container(runtime: Runtime, host: str, name: str) -> str:
     if name == PATRONI:
         require_no_unfinished_rebuild(runtime, host)
     fact = ContainersFact((name,))
-    found = _inspect_containers(runtime, host, fact).get(name)
+    found = runtime.refresh_facts({host: (fact,)}).require(fact, host).get(name)
     if found is None:
         raise HostError(host, f"there is no container {name}")
     status = str(found["State"]["Status"])

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from pathlib import PurePosixPath
 
-from kbpg.common.errors import HostError
-from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Writer
 from kbpg.services.sql_facts import RowsFact
@@ -20,10 +18,7 @@ def read_tablespace_locations(runtime: Runtime, primary: str) -> list[str]:
     if not runtime.context.inventory.postgresql.mounts:
         return []
     fact = RowsFact(runtime.context.superuser_login(), "tablespace locations", _LOCATIONS, live=True)
-    try:
-        return [str(row[0]) for row in runtime.refresh_facts({primary: (fact,)}).get(fact, primary)]
-    except NotKnown as unknown:
-        raise HostError(primary, unknown.reason, hint="kbpg diagnose") from None
+    return [str(row[0]) for row in runtime.refresh_facts({primary: (fact,)}).require(fact, primary)]
 
 
 def clear_tablespaces(

@@ -32,6 +32,7 @@ from kbpg.services.data_directory import (
     DataState,
     Ownership,
     check_data_ownership,
+    cluster_record_fact,
     describe_identifier_mismatch,
     ownership_record_path,
 )
@@ -74,7 +75,7 @@ from kbpg.services.layout import (
     host_paths,
     patroni_image_name,
 )
-from kbpg.services.patroni import NodeFact
+from kbpg.services.patroni import read_nodes
 from kbpg.services.saved_logs import remove_retired_containers
 from kbpg.services.sql_facts import RowsFact
 from kbpg.steps.images import (
@@ -127,8 +128,8 @@ def read_host_footprints(runtime: Runtime) -> dict[str, HostFootprint]:
 
 
 def _footprint_facts(context: Context, name: str) -> tuple[Fact[object], ...]:
-    paths = host_paths(context)
-    db = (*_db_host_facts(context), RoomFact(paths.data_mount, paths.data_mount))
+    mount = host_paths(context).data_mount
+    db = (DataFact(mount), cluster_record_fact(context.inventory), RoomFact(mount, mount))
     return (
         *_container_facts(context, name),
         ImagesFact(_image_names(context)),
@@ -177,11 +178,6 @@ def _image_names(context: Context) -> tuple[str, ...]:
     return tuple(tag for name in names for tag in (name, previous_image_name(name)))
 
 
-def _db_host_facts(context: Context) -> tuple[DataFact, FileFact]:
-    paths = host_paths(context)
-    return DataFact(paths.data_mount), FileFact(ownership_record_path(paths.base))
-
-
 def _haproxy_config_fact(context: Context) -> FileFact:
     return FileFact(f"{host_paths(context).haproxy_dir}/haproxy.cfg")
 
@@ -201,11 +197,11 @@ def _footprint_from_facts(context: Context, facts: Facts, name: str) -> HostFoot
                 found, routes=frozenset(_SERVER.findall(read_text(_haproxy_config_fact(context))))
             )
         if name in context.db_names:
-            (data, record), mount = _db_host_facts(context), host_paths(context).data_mount
+            mount = host_paths(context).data_mount
             size, _ = facts.get_or_none(RoomFact(mount, mount), name) or (0, 0)
-            found = replace(
-                found, data=facts.get(data, name), owner=Ownership.from_record(read_text(record)), size=size
-            )
+            data = facts.get(DataFact(mount), name)
+            owner = Ownership.from_record(read_text(cluster_record_fact(context.inventory)))
+            found = replace(found, data=data, owner=owner, size=size)
     except NotKnown as reason:
         return HostFootprint(name, {}, {}, problem=reason.reason)
     return found
@@ -407,9 +403,7 @@ class RemovedItems:
 def read_state_before_removal(runtime: Runtime) -> BeforeRemoval:
     """Read the current state. Changes nothing."""
     context = runtime.context
-    node = NodeFact(context.inventory.ports.patroni)
-    facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
-    nodes = {name: found for name in context.db_names if (found := facts.get_or_none(node, name))}
+    nodes = read_nodes(runtime, context.db_names)
     leaders = tuple(name for name, found in nodes.items() if found.is_primary)
     paused = any(found.paused for found in nodes.values())
     away = tuple(host.name for host in context.inventory.hosts if host.name not in runtime.hosts)

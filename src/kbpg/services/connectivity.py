@@ -18,6 +18,15 @@ Endpoint = tuple[str, int]
 PortState = Literal["open", "refused", "timeout"]
 
 
+def is_listening(asking: Reader, address: str, port: int, timeout: float = 3.0) -> bool:
+    """Return whether the host `asking` can connect to that port."""
+    try:
+        asking.open_tcp(port, address=address, timeout=timeout).close()
+    except (ConnectionError, TimeoutError):
+        return False
+    return True
+
+
 def required_ports(inventory: Inventory, source: Host, target: Host) -> tuple[int, ...]:
     """Return the ports of `target` that `source` must reach; for the host itself, all that any other host must."""
     ports = inventory.ports

@@ -12,8 +12,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
 from kbpg.inventory.model import ConsensusName
 from kbpg.inventory.rules.external_services import lacks_external_etcd
-from kbpg.services.data_directory import ownership_record_path
-from kbpg.services.files import FileFact
+from kbpg.services.data_directory import cluster_record_fact
 from kbpg.services.state_file import CONSENSUS_STATE, DamagedState, newest_of
 
 _NAMES = get_args(ConsensusName)
@@ -44,11 +43,7 @@ def other_store(store: ConsensusName) -> ConsensusName:
 
 def record_facts(context: Context) -> tuple[Fact[object], ...]:
     """Return what `find_record` needs from each db host."""
-    return CONSENSUS_STATE.fact(context), _ownership_fact(context)
-
-
-def _ownership_fact(context: Context) -> FileFact:
-    return FileFact(ownership_record_path(context.inventory.cluster.base_dir))
+    return CONSENSUS_STATE.fact(context), cluster_record_fact(context.inventory)
 
 
 def find_record(context: Context, facts: Facts) -> ConsensusRecord:
@@ -58,10 +53,10 @@ def find_record(context: Context, facts: Facts) -> ConsensusRecord:
         copies = CONSENSUS_STATE.copies(context, facts, names, _parse_record)
     except DamagedState as damaged:
         # Every command reads this file, also in an emergency, so one intact copy is enough
-        copies = CONSENSUS_STATE.copies(context, facts, names, _parse_record, skip_damaged=True)
+        copies = damaged.intact
         if not any(copies.values()):
             raise _unknown_store_error(context, damaged) from None
-    installed = any(facts.get_or_none(_ownership_fact(context), name) for name in names)
+    installed = any(facts.get_or_none(cluster_record_fact(context.inventory), name) for name in names)
     default = IMPLIED_RECORD if installed else ConsensusRecord(context.inventory.consensus)
     return newest_of(copies.values()) or default
 

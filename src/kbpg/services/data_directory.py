@@ -10,6 +10,8 @@ from typing import Any
 
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.transport.host import Output
+from kbpg.inventory.model import Inventory
+from kbpg.services.files import FileFact
 from kbpg.services.layout import Layout
 
 # --- The ownership record ---
@@ -17,6 +19,10 @@ from kbpg.services.layout import Layout
 
 def ownership_record_path(base_dir: str) -> str:
     return f"{Layout(base_dir).state_dir}/cluster.json"
+
+
+def cluster_record_fact(inventory: Inventory) -> FileFact:
+    return FileFact(ownership_record_path(inventory.cluster.base_dir))
 
 
 def parse_json_object(text: str | None) -> dict[str, Any]:
@@ -85,6 +91,10 @@ class DataFact(ShellFact[DataState]):
         identifier = control if control.isdigit() and int(control) else ""
         readable = bool(identifier) or control == "missing"
         return DataState(path, True, version, identifier, readable, int(modified or 0))
+
+
+def data_directory_fact(inventory: Inventory) -> DataFact:
+    return DataFact(Layout(inventory.cluster.base_dir).data_mount)
 
 
 @dataclass(frozen=True)

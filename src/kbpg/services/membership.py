@@ -11,7 +11,6 @@ from dataclasses import dataclass, replace
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost, merge_facts
-from kbpg.engine.transport.host import Reader
 from kbpg.inventory.hosts import Role
 from kbpg.services.consensus import consensus_store, member_status_fact
 from kbpg.services.node_roles import is_configured_as_voter, patroni_config_fact
@@ -89,12 +88,3 @@ def find_unlisted_hosts(context: Context, facts: Facts) -> list[UnlistedHost]:
         for address in sorted(left["db"] | left["proxy"])
         if is_plain_name(address)
     ]
-
-
-def is_listening(asking: Reader, address: str, port: int) -> bool:
-    """Test a port from another host, for a machine that kbpg cannot log in to."""
-    try:
-        asking.open_tcp(port, address=address, timeout=3.0).close()
-    except (ConnectionError, TimeoutError):
-        return False
-    return True

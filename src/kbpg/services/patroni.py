@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -12,6 +12,7 @@ from kbpg.inventory.services import Parameter
 from kbpg.inventory.types import STREAM_ROLE
 
 if TYPE_CHECKING:
+    from kbpg.engine.model import Runtime
     from kbpg.inventory.model import Inventory
 
 
@@ -60,6 +61,11 @@ def build_dynamic_config(inventory: Inventory, parameters: Mapping[str, Paramete
         ),
         "postgresql": {"use_pg_rewind": True, "use_slots": True, "parameters": dict(parameters)},
     }
+
+
+def parameters_of(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of PostgreSQL's parameters in a dynamic configuration, or in a patch to one."""
+    return dict((config.get("postgresql") or {}).get("parameters") or {})
 
 
 def max_lag_on_failover(inventory: Inventory) -> int | None:
@@ -321,6 +327,13 @@ class ConfigFact(RestFact[Mapping[str, Any]]):
         if status != 200 or not isinstance(body, dict):
             raise NotKnown(f"Patroni returned HTTP {status} for /config")
         return body
+
+
+def read_nodes(runtime: Runtime, hosts: Collection[str]) -> dict[str, NodeStatus]:
+    """Query these nodes now, and return those that respond."""
+    fact = NodeFact(runtime.context.inventory.ports.patroni)
+    facts = runtime.refresh_facts(dict.fromkeys(hosts, (fact,)))
+    return {name: status for name in hosts if (status := facts.get_or_none(fact, name))}
 
 
 NO_PRIMARY = "there is no primary"

@@ -25,7 +25,7 @@ from cryptography.fernet import Fernet, InvalidToken
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.kdf.pbkdf2 import PBKDF2HMAC
 
-from kbpg.common.errors import HostError, Refused
+from kbpg.common.errors import Refused
 from kbpg.common.secret import Secret
 from kbpg.common.wait import Poll
 from kbpg.engine.facts import ConnectTimeout, NotKnown
@@ -62,10 +62,7 @@ def require_no_unfinished_rebuild(runtime: Runtime, host: str) -> None:
             f"cannot start Patroni on {host}: a Raft rebuild is unfinished (state file on {', '.join(left)})",
             hint="kbpg consensus rebuild",
         )
-    try:
-        facts.get(RAFT_REBUILD_STATE.fact(runtime.context), host)
-    except NotKnown as silence:
-        raise HostError(host, silence.reason, hint="kbpg diagnose") from None
+    facts.require(RAFT_REBUILD_STATE.fact(runtime.context), host)
 
 
 # --- One Raft member ---

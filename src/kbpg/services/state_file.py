@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from kbpg.common.errors import HostError, Refused
 from kbpg.engine.context import Context
@@ -28,9 +28,11 @@ Copy = TypeVar("Copy", bound=_HasSerial)
 
 
 class DamagedState(Refused):
-    def __init__(self, hosts: list[str], path: str) -> None:
+    def __init__(self, hosts: list[str], path: str, intact: dict[str, Any]) -> None:
         super().__init__(f"{', '.join(hosts)}: {path} is damaged", hint="copy it from another db host")
         self.hosts = hosts
+        self.intact = intact
+        """What `StateFile.copies` has found on the other hosts."""
 
 
 @dataclass(frozen=True)
@@ -61,13 +63,7 @@ class StateFile:
         return [name for name in self.facts_by_host(context) if facts.get_or_none(self.fact(context), name)]
 
     def copies(
-        self,
-        context: Context,
-        facts: Facts,
-        hosts: Iterable[str],
-        parse: Callable[[str], State],
-        *,
-        skip_damaged: bool = False,
+        self, context: Context, facts: Facts, hosts: Iterable[str], parse: Callable[[str], State]
     ) -> dict[str, State | None]:
         """Return the state on each host that responded, None where it is absent. Raises `DamagedState`."""
         found = dict[str, State | None]()
@@ -80,8 +76,8 @@ class StateFile:
                 continue
             except (KeyError, TypeError, ValueError, RecursionError):
                 damaged.append(name)
-        if damaged and not skip_damaged:
-            raise DamagedState(damaged, self.path(context))
+        if damaged:
+            raise DamagedState(damaged, self.path(context), found)
         return found
 
     def write(self, context: Context, host: Writer, text: str) -> None:

@@ -12,6 +12,7 @@ from kbpg.engine.gather import POOLED_TIMEOUT
 from kbpg.engine.transport import sql
 from kbpg.engine.transport.host import Output, Reader
 from kbpg.engine.transport.sql import Login
+from kbpg.services.connectivity import is_listening
 from kbpg.services.layout import KEEPALIVED
 from kbpg.services.pooled_login import pooled_login
 
@@ -43,11 +44,7 @@ class ReachableFact(CallFact[bool]):
     live = True
 
     def fetch(self, reader: Reader) -> bool:
-        try:
-            reader.open_tcp(self.port, address=self.address, timeout=CONNECT_TIMEOUT).close()
-        except (ConnectionError, TimeoutError):
-            return False
-        return True
+        return is_listening(reader, self.address, self.port, CONNECT_TIMEOUT)
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,18 @@ from collections.abc import Iterator
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CLUSTER, Change, Impact, Placed, Resource, Runtime, Stage, Want, on_each
+from kbpg.engine.model import (
+    CLUSTER,
+    Change,
+    Impact,
+    Placed,
+    PlanNotes,
+    Resource,
+    Runtime,
+    Stage,
+    Want,
+    on_each,
+)
 from kbpg.inventory.access_rules import pooler_only_roles, restricted_roles
 from kbpg.services import pgbouncer
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running
@@ -15,10 +26,10 @@ from kbpg.services.layout import OWNER, PGBOUNCER, host_paths
 from kbpg.services.templates import render
 from kbpg.steps.images import patroni_image
 from kbpg.steps.resources.access import (
-    AccessLimits,
     ImageSupportsLdap,
     PgHbaWritten,
     PoolerCanPresentCertificate,
+    describe_limits,
 )
 from kbpg.steps.resources.locked_roles import LockedRoles
 from kbpg.steps.s04_pgbouncer import CERTIFICATE_SETTING, own_certificate_file, reload_while_paused
@@ -41,7 +52,7 @@ def stages_before_nodes(context: Context, *, adopting: bool) -> Iterator[Stage]:
 def stages_after_nodes(context: Context) -> Iterator[Stage]:
     access = context.inventory.access
     if restricted_roles(context.inventory) or access.pg_hba or access.locked_roles:
-        notes = Placed(CLUSTER, AccessLimits(context.inventory))
+        notes = Placed(CLUSTER, PlanNotes("access rules", describe_limits(context.inventory)))
         yield Stage("access rules", (*on_each(context.db_names, PgHbaWritten(context)), notes))
 
 

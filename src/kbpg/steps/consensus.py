@@ -9,10 +9,11 @@ from kbpg.common.errors import UsageError
 from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Resource, Stage
+from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, PlanNotes, Resource, Stage
 from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.hosts import Host
+from kbpg.inventory.zones import zone_risks
 from kbpg.services import external_etcd
 from kbpg.services.consensus import STORES
 from kbpg.services.consensus_record import IMPLIED_RECORD, find_record, record_facts
@@ -35,7 +36,7 @@ from kbpg.steps.resources.files import Directory, File
 from kbpg.steps.resources.first_primary import FirstPrimary
 from kbpg.steps.resources.identity import RemovedFile
 from kbpg.steps.resources.image import Images
-from kbpg.steps.resources.node_roles import NoVote, ZoneWarnings
+from kbpg.steps.resources.node_roles import NoVote
 from kbpg.steps.selection import StageId
 
 STOP_TIMEOUT = 15
@@ -140,7 +141,8 @@ def stages_before_nodes(context: Context, *, adopting: bool = False) -> Sequence
 def _role_stages(context: Context) -> Iterator[Stage]:
     """Neither is marked as a requirement, which would have to be met before a vote can be taken away."""
     if context.inventory.first_db.zone:
-        yield Stage("zones", (Placed(CLUSTER, ZoneWarnings(context)),))
+        warnings = [f"warning: {text}" for text in zone_risks(context.inventory)]
+        yield Stage("zones", (Placed(CLUSTER, PlanNotes("zones", warnings)),))
     if names := context.topology.replica_only:
         yield Stage("replica-only hosts", tuple(Placed(name, NoVote(context)) for name in names))
 

@@ -8,6 +8,7 @@ import shlex
 import ssl
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
@@ -24,6 +25,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Change, Impact, Placed, Runtime, State, Undo
 from kbpg.engine.transport import rest
+from kbpg.engine.transport.host import Reader
 from kbpg.engine.transport.trust import BUNDLE, CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
 from kbpg.inventory.access_rules import admitted_proxies, roles_mapped_to_pooler
 from kbpg.inventory.hosts import Host
@@ -490,21 +492,26 @@ def _reload_after_rollback(context: Context, runtime: Runtime) -> None:
     This uses a signal, because Patroni may have a different password by now. It loads a certificate only in a cycle
     in which nothing else has changed (see `_wait_for_rest_tls`).
     """
-    port = context.inventory.ports.patroni
     path = f"{host_paths(context).patroni_dir}/tls/{CERTIFICATE}"
-    wanted = "".join(runtime.host.run(["cat", path]).stdout.split())
+    wanted = runtime.host.run(["cat", path]).stdout
     one_round = context.inventory.timers.loop_wait + HA_LOOP_MARGIN
-
-    def presents_certificate() -> bool:
-        shown = rest.fetch_server_certificate(runtime.host, port)
-        return shown is None or "".join(shown.split()) in wanted
 
     runtime.host.run(["docker", "exec", PATRONI, "sh", "-c", RELOAD_POSTGRESQL])
     for _ in Poll(3 * one_round + TLS_MARGIN, 0):
         runtime.host.run(signal_container_command(PATRONI, "HUP"))
-        if Poll(one_round, 0.2).until(presents_certificate, OSError):
+        if await_certificate(context, runtime.host, wanted):
             return
     raise HostError(runtime.place, "Patroni's REST API did not reload its previous certificate")
+
+
+def await_certificate(context: Context, host: Reader, pem: str) -> bool:
+    """Return whether, within one HA cycle, Patroni's REST API presents this certificate or uses no TLS."""
+    for _ in Poll(context.inventory.timers.loop_wait + HA_LOOP_MARGIN, 0.2):
+        with suppress(OSError):
+            shown = rest.fetch_server_certificate(host, context.inventory.ports.patroni)
+            if shown is None or "".join(shown.split()) in "".join(pem.split()):
+                return True
+    return False
 
 
 def _wait_for_rest_tls(context: Context, runtime: Runtime) -> None:

@@ -21,7 +21,7 @@ from kbpg.engine.facts import Fact, Facts, LocalFact
 from kbpg.engine.model import ABSENT, CONTROLLER, Change, Placed, Requirement, Resource, Runtime, Stage, Want
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import CA
-from kbpg.services.data_directory import ownership_record_path
+from kbpg.services.data_directory import cluster_record_fact
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SPEC, PROXY_CONTAINERS
 from kbpg.services.files import FileFact
 from kbpg.services.layout import PATRONI, host_paths
@@ -185,7 +185,7 @@ class CredentialsNotLost(Requirement):
         paths = host_paths(context)
         self._file = CredentialsFact.from_context(context)
         self._data = DirectoryFact(paths.pgdata)
-        self._record = FileFact(ownership_record_path(paths.base))
+        self._record = cluster_record_fact(context.inventory)
         self.facts: tuple[Fact[object], ...] = (DB_CONTAINERS, self._data, self._record)
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:

@@ -17,6 +17,7 @@ from kbpg.inventory.document import version_tuple
 from kbpg.inventory.rules.versions import FIXED_HNSW
 from kbpg.inventory.types import read_only_database_name
 from kbpg.services import patroni
+from kbpg.services.alter_system import SAFE_SETTINGS
 from kbpg.services.consensus import consensus_store, member_status_fact
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
 from kbpg.services.patroni import ClusterFact, NodeFact
@@ -162,11 +163,7 @@ def _safety_settings_probe(context: Context) -> Probe:
         " ('fsync', 'full_page_writes', 'password_encryption', 'max_parallel_maintenance_workers')"
     )
     fact = RowsFact(context.superuser_login(), "protective settings", query)
-    wanted: dict[str, str | int | bool] = {
-        "fsync": "on",
-        "full_page_writes": "on",
-        "password_encryption": "scram-sha-256",
-    }
+    wanted: dict[str, str | int | bool] = dict(SAFE_SETTINGS)
     if version_tuple(context.inventory.versions.pgvector) < FIXED_HNSW:
         wanted["max_parallel_maintenance_workers"] = "0"
 

@@ -64,8 +64,8 @@ def test_the_tablespaces_of_a_primary_at_another_site_must_fit(monkeypatch):
     monkeypatch.setattr(clone_size, "host_paths", lambda _: MagicMock(data_mount="/data", pgdata="/data/pg"))
     runtime, source = MagicMock(), MagicMock()
     disks = {FileSystemFact("/data"): (1, 10 * GB), FileSystemFact("/fast"): (2, 60 * GB)}
-    runtime.refresh_facts().get = lambda fact, host: disks.get(fact, {})
-    source.refresh_facts().get.side_effect = [{"/fast": 30 * GB}, {"/fast": 70 * GB}]
+    runtime.refresh_facts().require = lambda fact, host: disks.get(fact, {})
+    source.refresh_facts().require.side_effect = [{"/fast": 30 * GB}, {"/fast": 70 * GB}]
     assert clone_size.require_disk_space(runtime, SEEN, keep=True, then="retry", source=source) == 31 * GB
     with pytest.raises(Refused) as refusal:
         clone_size.require_disk_space(runtime, SEEN, keep=True, then="retry", source=source)

@@ -7,9 +7,9 @@ from kbpg.health.collect import snapshot_queries
 from kbpg.health.follow_up import follow_up_queries
 from kbpg.health.queries import list_step_resources
 from kbpg.services.consensus import member_status_fact
+from kbpg.services.data_directory import cluster_record_fact
 from kbpg.services.quorum import MemberFact
 from kbpg.steps.resources.adoption import AdoptionCheck
-from kbpg.steps.resources.preflight.data import cluster_record_fact
 
 
 @pytest.mark.parametrize("store", ["etcd", "raft"])

@@ -49,7 +49,7 @@ from kbpg.health.queries import (
     SwappedFact,
     UnknownStatementsFact,
 )
-from kbpg.services.data_directory import DataFact
+from kbpg.services.data_directory import DataFact, cluster_record_fact, data_directory_fact
 from kbpg.services.docker import (
     BACKUP_CONTAINER,
     DB_EXPORTERS,
@@ -69,7 +69,6 @@ from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, RESTORE_ST
 from kbpg.steps.resources.files import DataDirectory, DataDirectoryFact
 from kbpg.steps.resources.live_restore import DaemonFileFact
 from kbpg.steps.resources.ownership import ServiceFilesOwner
-from kbpg.steps.resources.preflight.data import cluster_record_fact, data_directory_fact
 from kbpg.steps.resources.preflight.ports import ListeningSocket, PortsFact
 from kbpg.steps.s00_credentials import CredentialsFact
 

@@ -8,7 +8,7 @@ import pytest
 from tests.fakes.health_scenario import Scenario
 
 from kbpg.health.finding import Action, Finding, Severity
-from kbpg.steps.resources.preflight.data import data_directory_fact
+from kbpg.services.data_directory import data_directory_fact
 
 FORKED = "LOG:  new timeline 2 forked off current database system timeline 1 before current recovery point 0/50000A0"
 RECOVERY = "INFO: doing crash recovery in a single user mode"

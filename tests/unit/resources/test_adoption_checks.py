@@ -17,7 +17,7 @@ from kbpg.services.sql_facts import RowsFact
 from kbpg.steps.resources.adoption import (
     AdoptionCheck,
     directory_contains,
-    hba_allows_password_login,
+    hba_allows_replication,
     mount_sources,
     to_host_path,
 )
@@ -185,7 +185,7 @@ REPLICATION = ("host", ["replication"], ["replicator"], "192.0.2.0", "255.255.25
     ],
 )
 def test_hba_rules_that_allow_a_replication_login(rules: list[Any], allowed: bool) -> None:
-    assert hba_allows_password_login(rules, "replication", "replicator", "192.0.2.2") is allowed
+    assert hba_allows_replication(rules, "192.0.2.2") is allowed
 
 
 def test_other_replication_user_requires_an_hba_line_for_kbpg() -> None:

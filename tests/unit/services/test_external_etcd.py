@@ -17,7 +17,7 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.operations.consensus import store_operations
 from kbpg.services.consensus_record import ConsensusRecord, record_facts, with_store
-from kbpg.services.data_directory import DataState
+from kbpg.services.data_directory import DataState, data_directory_fact
 from kbpg.services.external_etcd import (
     ExternalConsensus,
     ExternalEtcdFact,
@@ -30,7 +30,7 @@ from kbpg.services.patroni import NodeStatus
 from kbpg.services.running_config import _parse_secrets_file
 from kbpg.steps.node import patroni_container_spec, render_patroni_config, render_patroni_secrets
 from kbpg.steps.resources.external_etcd import ExternalEtcdKeys
-from kbpg.steps.resources.preflight.data import data_directory_fact, patroni_node_fact
+from kbpg.steps.resources.preflight.data import patroni_node_fact
 
 VIEW = ExternalEtcdView(None, True, 2, 9, 0, {})
 HTTPS = "https://192.0.2.31:2379"

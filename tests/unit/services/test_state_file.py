@@ -24,11 +24,11 @@ def test_an_unresponsive_host_is_not_one_without_the_file():
     assert copies == {"db-1": 7, "db-2": None}
 
 
-def test_damage_is_refused_or_skipped_but_never_read_as_absence():
+def test_damage_is_refused_and_never_read_as_absence():
     facts = facts_with("", "7", "x")
-    with pytest.raises(DamagedState, match=r"db-1, db-3: \S+ is damaged"):
+    with pytest.raises(DamagedState, match=r"db-1, db-3: \S+ is damaged") as refusal:
         CONSENSUS_STATE.copies(context(), facts, HOSTS, int)
-    assert CONSENSUS_STATE.copies(context(), facts, HOSTS, int, skip_damaged=True) == {"db-2": 7}
+    assert refusal.value.intact == {"db-2": 7}
 
 
 def test_the_first_of_the_newest_copies_wins():

@@ -13,7 +13,7 @@ from kbpg.engine.facts import Facts
 from kbpg.engine.transport.host import Writer
 from kbpg.inventory.maintenance import Maintenance, Task
 from kbpg.services.layout import host_paths
-from kbpg.services.state_file import StateFile, newest_of
+from kbpg.services.state_file import DamagedState, StateFile, newest_of
 
 MAINTENANCE_STATE = StateFile("maintenance.json")
 OVERRUN = timedelta(hours=1)
@@ -69,8 +69,11 @@ class MaintenanceState(BaseModel):
 
 
 def newest_state(context: Context, facts: Facts, hosts: Iterable[str]) -> MaintenanceState | None:
-    parse = MaintenanceState.model_validate_json
-    return newest_of(MAINTENANCE_STATE.copies(context, facts, hosts, parse, skip_damaged=True).values())
+    try:
+        copies = MAINTENANCE_STATE.copies(context, facts, hosts, MaintenanceState.model_validate_json)
+    except DamagedState as damaged:
+        copies = damaged.intact
+    return newest_of(copies.values())
 
 
 def write_state(context: Context, host: Writer, state: MaintenanceState) -> None:

@@ -12,6 +12,8 @@ from kbpg.health.finding import Action, Repair, Severity, step_repair
 from kbpg.health.snapshot import Snapshot
 from kbpg.services.data_directory import (
     Ownership,
+    cluster_record_fact,
+    data_directory_fact,
     describe_data_directory,
     is_own_data_with_bad_pg_control,
     parse_json_object,
@@ -21,12 +23,7 @@ from kbpg.services.patroni import CLONING_STATE
 from kbpg.steps.resources.files import DataDirectoryOwner
 from kbpg.steps.resources.identity import is_adoption_in_progress
 from kbpg.steps.resources.ownership import ServiceFilesOwner
-from kbpg.steps.resources.preflight.data import (
-    check_data_directory,
-    check_system_identifiers,
-    cluster_record_fact,
-    data_directory_fact,
-)
+from kbpg.steps.resources.preflight.data import check_data_directory, check_system_identifiers
 
 
 def check_data_directory_permissions(snapshot: Snapshot) -> Iterable[Observation]:

@@ -41,21 +41,6 @@ def describe_limits(inventory: Inventory) -> Iterator[str]:
             yield f"port {ports.pgbouncer} rejects the logins that {record.origin} matches"
 
 
-class AccessLimits(Requirement):
-    """Always met: it carries the notes that `plan` shows."""
-
-    id = "access rules"
-
-    def __init__(self, inventory: Inventory) -> None:
-        self._inventory = inventory
-
-    def problem(self, facts: Facts) -> list[str]:
-        return []
-
-    def plan_notes(self, facts: Facts) -> list[str]:
-        return list(describe_limits(self._inventory))
-
-
 class PoolerCanPresentCertificate(Requirement):
     """A PgBouncer that already serves clients must be able to present its certificate before the nodes ask for it."""
 

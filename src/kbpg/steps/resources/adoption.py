@@ -191,9 +191,7 @@ class AdoptionCheck:
         if rules is None or {each.user for each in streaming.values()} == {REPLICATION_USER}:
             return
         for host in self.context.inventory.db:
-            if host.name != leader and not hba_allows_password_login(
-                rules, "replication", REPLICATION_USER, str(host.address)
-            ):
+            if host.name != leader and not hba_allows_replication(rules, str(host.address)):
                 line = f"host replication {REPLICATION_USER} {host.address}/32 scram-sha-256"
                 yield f"pg_hba.conf on {leader} needs a line such as `{line}`"
 
@@ -240,17 +238,16 @@ def directory_contains(source: str, path: str) -> bool:
     return path == source or path.startswith(f"{source.rstrip('/')}/")
 
 
-def hba_allows_password_login(rules: Sequence[Sequence[Any]], database: str, user: str, address: str) -> bool:
+def hba_allows_replication(rules: Sequence[Sequence[Any]], address: str) -> bool:
     """Return whether the first matching pg_hba.conf rule accepts a password. Group names never match.
 
     `rules` are rows of pg_hba_file_rules: type, databases, users, address, netmask, method.
     """
     for kind, databases, users, net, mask, method in rules:
-        named = database in databases or (database != "replication" and "all" in databases)
         if (
             kind in ("host", "hostnossl")
-            and named
-            and ("all" in users or user in users)
+            and "replication" in databases
+            and ("all" in users or REPLICATION_USER in users)
             and _is_in_network(address, net, mask)
         ):
             return method in PASSWORD_METHODS

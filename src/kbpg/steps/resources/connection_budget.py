@@ -14,7 +14,7 @@ from kbpg.engine.transport.host import Output
 from kbpg.inventory.types import LOOPBACK
 from kbpg.services import postgres
 from kbpg.services.layout import HAPROXY, OWNER, host_paths
-from kbpg.services.patroni import ConfigFact
+from kbpg.services.patroni import ConfigFact, parameters_of
 from kbpg.steps.resources.files import File
 
 HEADROOM = 1.2
@@ -63,8 +63,8 @@ def configured_max_connections(context: Context, facts: Facts) -> int | None:
     """Return the value in Patroni's dynamic configuration; None if no node reports one."""
     config = ConfigFact(context.inventory.ports.patroni)
     for name in context.db_names:
-        section = (facts.get_or_none(config, name) or {}).get("postgresql") or {}
-        if (value := str((section.get("parameters") or {}).get("max_connections"))).isdecimal():
+        parameters = parameters_of(facts.get_or_none(config, name) or {})
+        if (value := str(parameters.get("max_connections"))).isdecimal():
             return int(value)
     return None
 

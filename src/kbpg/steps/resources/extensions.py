@@ -11,6 +11,7 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Writer
 from kbpg.inventory.extensions import extension_catalog, extension_libraries
+from kbpg.services.patroni import parameters_of
 from kbpg.services.postgres import PRELOAD_SETTING, split_libraries
 from kbpg.services.sql_facts import RowsFact
 from kbpg.steps.resources.container import ONE_OFF_OPTIONS
@@ -27,8 +28,7 @@ _KEEP_OR_DROP_HINT = "list it under the database's extensions in the inventory, 
 
 def preloaded_libraries(config: Mapping[str, Any]) -> dict[str, str]:
     """Return `split_libraries` of Patroni's dynamic configuration."""
-    parameters = (config.get("postgresql") or {}).get("parameters") or {}
-    return split_libraries(parameters.get(PRELOAD_SETTING, ""))
+    return split_libraries(parameters_of(config).get(PRELOAD_SETTING, ""))
 
 
 def _installed_extensions(runtime: Runtime, primary: str) -> list[tuple[Any, ...]]:

@@ -6,9 +6,9 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Requirement
 from kbpg.services.consensus_record import find_record, record_facts
-from kbpg.services.data_directory import Ownership
+from kbpg.services.data_directory import Ownership, cluster_record_fact, data_directory_fact
 from kbpg.services.external_etcd import ExternalEtcdFact, ExternalEtcdView
-from kbpg.steps.resources.preflight.data import cluster_record_fact, data_directory_fact, patroni_node_fact
+from kbpg.steps.resources.preflight.data import patroni_node_fact
 
 MANUAL = "docs/etcd.md#use-an-existing-etcd"
 

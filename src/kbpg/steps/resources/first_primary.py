@@ -19,14 +19,14 @@ from kbpg.engine.model import Change, Resource, Runtime, Want
 from kbpg.engine.transport.host import Writer
 from kbpg.services.checkpointer import stop_patroni_container
 from kbpg.services.consensus import consensus_state, consensus_store
-from kbpg.services.data_directory import DataFact, ownership_record_path
+from kbpg.services.data_directory import DataFact, cluster_record_fact
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.external_etcd import key_prefix
 from kbpg.services.files import FileFact, directory_timestamp
 from kbpg.services.layout import OWNER, PATRONI, host_paths
 from kbpg.services.membership import find_unlisted_hosts, membership_facts
 from kbpg.services.node_package import guard_of
-from kbpg.services.patroni import ConfigFact, NoConfiguration, NodeFact
+from kbpg.services.patroni import ConfigFact, NoConfiguration, NodeFact, read_nodes
 from kbpg.steps.resources.wal_position import NO_DATA, most_advanced_host, read_wal_positions
 
 
@@ -66,7 +66,7 @@ class StoreInspector:
         self._config = ConfigFact(port)
         self._status = self._store.status_fact()
         self._data = DataFact(paths.data_mount)
-        self._record = FileFact(ownership_record_path(paths.base))
+        self._record = cluster_record_fact(context.inventory)
         self._chosen = FileFact(paths.first_primary_file)
         self._member_data = self._store.data_fact()
         facts = (self._config, self._status, self._data, self._record, self._chosen, self._member_data)
@@ -119,10 +119,8 @@ def choose_first_primary(runtime: Runtime, without: Collection[str] = ()) -> str
     Raises `Refused` if another node may be ahead of it, unless that one is in `without`.
     """
     context = runtime.context
-    node = NodeFact(runtime.context.inventory.ports.patroni)
     _require_all_nodes_listed(runtime)
-    facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
-    primaries = [n for n in context.db_names if (status := facts.get_or_none(node, n)) and status.is_primary]
+    primaries = [name for name, node in read_nodes(runtime, context.db_names).items() if node.is_primary]
     if len(primaries) > 1:
         raise Refused(f"{' and '.join(primaries)} are both running as the primary", hint="kbpg diagnose")
     if primaries:

@@ -360,7 +360,7 @@ class SchemaGrant(PrimaryResource):
             return []
         return [
             _build_privilege_statement(
-                "REVOKE", [right], _on_clause(kind, schema, name), "FROM", Identifier(self._role)
+                "REVOKE", [right], _on_clause(kind, schema, name), Identifier(self._role)
             )
             for of, schema, name, grantee, right in self.query_primary(runtime, self.held)
             if (of, schema, grantee) == (kind, self._schema, self._role)
@@ -470,7 +470,7 @@ class OwnerAccess(PrimaryResource):
                 ]
                 if there:
                     every = SQL("ON {} {}").format(SQL(GRANT_KEYWORDS[counts_as]), SQL(", ").join(there))
-                    statements.append(_build_privilege_statement("GRANT", ["ALL"], every, "TO", owner))
+                    statements.append(_build_privilege_statement("GRANT", ["ALL"], every, owner))
         self.execute(runtime, *statements)
 
 
@@ -501,10 +501,10 @@ def _grant_and_revoke_statements(
     more = [right for right in wanted if partly or right not in have]
     less = [right for right in sorted(have) if right not in wanted]
     found = []
-    for verb, rights, to in (("GRANT", more, "TO"), ("REVOKE", less, "FROM")):
+    for verb, rights in (("GRANT", more), ("REVOKE", less)):
         if rights:
             last = SQL(" CASCADE") if cascade and verb == "REVOKE" else SQL("")
-            found.append(_build_privilege_statement(verb, rights, target, to, role) + last)
+            found.append(_build_privilege_statement(verb, rights, target, role) + last)
     return found
 
 
@@ -527,17 +527,15 @@ def _revoke_as_grantor_statements(
     statements: list[SQL | Composed] = []
     for (grantor, kind, schema, name), rights in too_much.items():
         revoke = _build_privilege_statement(
-            "REVOKE", rights, _on_clause(kind, schema, name), "FROM", Identifier(role)
+            "REVOKE", rights, _on_clause(kind, schema, name), Identifier(role)
         )
         revoke += SQL(" CASCADE") if passed.cascade else SQL("")
         statements += [SQL("SET ROLE {}").format(Identifier(grantor)), revoke, SQL("RESET ROLE")]
     return statements
 
 
-def _build_privilege_statement(
-    verb: str, rights: Sequence[str], target: Composed, to: str, role: Any
-) -> Composed:
+def _build_privilege_statement(verb: str, rights: Sequence[str], target: Composed, role: Any) -> Composed:
     from psycopg.sql import SQL
 
     words: list[SQL | Composed] = [SQL(verb), SQL(", ").join(SQL(right) for right in rights)]
-    return SQL(" ").join([*words, target, SQL(to), role])
+    return SQL(" ").join([*words, target, SQL("TO" if verb == "GRANT" else "FROM"), role])

@@ -16,21 +16,22 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import ABSENT, Change, Requirement, Resource, Runtime, Want
 from kbpg.inventory.model import Inventory
-from kbpg.services.data_directory import DataFact, Ownership, ownership_record_path, parse_json_object
+from kbpg.services.data_directory import (
+    Ownership,
+    cluster_record_fact,
+    data_directory_fact,
+    ownership_record_path,
+    parse_json_object,
+)
 from kbpg.services.files import FileFact
-from kbpg.services.layout import Layout
 from kbpg.services.patroni import NodeFact, primary_from_facts
 
 # --- Initialization: Patroni may bootstrap a cluster only while no db host records or holds one ---
 
 
-def _record_and_data_facts(base_dir: str) -> tuple[FileFact, DataFact]:
-    return FileFact(ownership_record_path(base_dir)), DataFact(Layout(base_dir).data_mount)
-
-
 def initialization_facts(context: Context) -> Sequence[tuple[str, Fact[object]]]:
     """Return the facts that `is_cluster_initialized` needs: every db host's cluster record and data directory."""
-    both = _record_and_data_facts(context.inventory.cluster.base_dir)
+    both = (cluster_record_fact(context.inventory), data_directory_fact(context.inventory))
     return [(name, fact) for name in context.db_names for fact in both]
 
 
@@ -40,7 +41,8 @@ def is_cluster_initialized(context: Context, facts: Facts) -> bool:
     A host whose state is unknown counts as initialized: two empty hosts are a quorum, and would bootstrap a second
     cluster while the third, which has the data, is down.
     """
-    record, data = _record_and_data_facts(context.inventory.cluster.base_dir)
+    record = cluster_record_fact(context.inventory)
+    data = data_directory_fact(context.inventory)
     for name in context.db_names:
         try:
             found, state = facts.get(record, name), facts.get(data, name)
@@ -55,7 +57,7 @@ def is_cluster_initialized(context: Context, facts: Facts) -> bool:
 
 def _restore_record(context: Context, facts: Facts) -> Mapping[str, Any]:
     """Return the record of an initial restore, from which every later run resumes it; empty if there is none."""
-    record, _ = _record_and_data_facts(context.inventory.cluster.base_dir)
+    record = cluster_record_fact(context.inventory)
     files = (facts.get_or_none(record, name) for name in context.db_names)
     records = (parse_json_object(each.text) for each in files if each)
     return next((each for each in records if each.get("restores")), {})
@@ -81,7 +83,8 @@ class NoExistingCluster(Requirement):
     id = "identity:unborn"
 
     def __init__(self, context: Context) -> None:
-        self._record, self._data = _record_and_data_facts(context.inventory.cluster.base_dir)
+        self._record = cluster_record_fact(context.inventory)
+        self._data = data_directory_fact(context.inventory)
         self.facts = (self._record, self._data)
 
     def problem(self, facts: Facts) -> list[str]:
@@ -186,7 +189,7 @@ class NotBlockedByPreRestoreData(Requirement):
     id = "identity:place"
 
     def __init__(self, context: Context) -> None:
-        self._data = _record_and_data_facts(context.inventory.cluster.base_dir)[1]
+        self._data = data_directory_fact(context.inventory)
         self.facts = (self._data,)
 
     def problem(self, facts: Facts) -> list[str]:

@@ -1,11 +1,10 @@
-"""Checks of the hosts' roles and zones."""
+"""The check that a host runs in its role."""
 
 from __future__ import annotations
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import Requirement
-from kbpg.inventory.zones import zone_risks
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.layout import PATRONI
 from kbpg.services.node_roles import is_configured_as_voter, patroni_config_fact
@@ -27,18 +26,3 @@ class NoVote(Requirement):
             "this host still has a vote, which only kbpg apply-all without --host takes away",
             "hint: if the cluster is down or being upgraded, keep the host's role for now",
         ]
-
-
-class ZoneWarnings(Requirement):
-    """Always met: the user may know the risks."""
-
-    id = "zones"
-
-    def __init__(self, context: Context) -> None:
-        self._inventory = context.inventory
-
-    def problem(self, facts: Facts) -> list[str]:
-        return []
-
-    def plan_notes(self, facts: Facts) -> list[str]:
-        return [f"warning: {text}" for text in zone_risks(self._inventory)]

@@ -14,7 +14,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Change, Impact, Runtime, Want
 from kbpg.services.layout import host_paths
-from kbpg.services.patroni import NodeFact
+from kbpg.services.patroni import parameters_of, read_nodes
 from kbpg.services.postgres import PRELOAD_SETTING, split_libraries
 from kbpg.services.sql_facts import RowsFact
 from kbpg.steps.resources.patroni import DynamicConfig, build_config_patch, flatten_config
@@ -37,21 +37,14 @@ def unapplied_parameters_fact(context: Context) -> RowsFact:
     return RowsFact(context.superuser_login(), "unapplied parameters", _UNAPPLIED_SQL, live=True)
 
 
-def _parameters(config: Mapping[str, Any]) -> dict[str, Any]:
-    return dict((config.get("postgresql") or {}).get("parameters") or {})
-
-
 def _as_config(parameters: Mapping[str, Any]) -> dict[str, Any]:
     return {"postgresql": {"parameters": dict(parameters)}}
 
 
 def _await_running(runtime: Runtime, hosts: Collection[str], seconds: float) -> list[str]:
     """Wait for a primary, and for PostgreSQL to run on `hosts`. Return those on which it does."""
-    node = NodeFact(runtime.context.inventory.ports.patroni)
-    names = runtime.context.db_names
     for _ in poll_while_advancing(runtime, hosts, seconds):
-        facts = runtime.refresh_facts(dict.fromkeys(names, (node,)))
-        statuses = {name: found for name in names if (found := facts.get_or_none(node, name))}
+        statuses = read_nodes(runtime, runtime.context.db_names)
         running = [name for name in hosts if name in statuses and statuses[name].is_running]
         if len(running) == len(hosts) and any(each.is_primary for each in statuses.values()):
             break
@@ -96,8 +89,8 @@ class StartupParameters(DynamicConfig):
         if not (suspects or everything or no_login):
             return {}
         try:
-            current = _parameters(self._current_config(facts))
-            desired = _parameters(self._desired_config(facts))
+            current = parameters_of(self._current_config(facts))
+            desired = parameters_of(self._desired_config(facts))
         except NotKnown:
             return {}
         if PRELOAD_SETTING in current:  # the image with a new library comes later
@@ -119,7 +112,7 @@ class StartupParameters(DynamicConfig):
 
     def have(self, facts: Facts) -> Want:
         names = self._pending(facts)
-        current = _parameters(self._current_config(facts)) if names else {}
+        current = parameters_of(self._current_config(facts)) if names else {}
         return flatten_config({name: value for name, value in current.items() if name in names})
 
     def plan_notes(self, facts: Facts) -> list[str]:
@@ -150,7 +143,7 @@ class StartupParameters(DynamicConfig):
         if not patch:
             return False
         certain = self.corrections(facts, everything=False)
-        before = _parameters(self._current_config(facts))
+        before = parameters_of(self._current_config(facts))
         for name, error in errors.items():
             runtime.say(f"{name}: {error}")
         runtime.say(f"correcting {', '.join(patch)}")
@@ -172,9 +165,8 @@ class StartupParameters(DynamicConfig):
         """A node that stays in the state `starting` has got further, and is replaying WAL."""
         failing = set()
         for _ in runtime.poll(5 + 2 * self._context.inventory.timers.loop_wait):
-            facts = runtime.refresh_facts(dict.fromkeys(errors, (self._node,)))
-            for name in errors:
-                if (status := facts.get_or_none(self._node, name)) and status.state in FAILED_STATES:
+            for name, status in read_nodes(runtime, errors).items():
+                if status.state in FAILED_STATES:
                     failing.add(name)
             if len(failing) == len(errors):
                 return all(error in read_startup_error(runtime, name) for name, error in errors.items())
@@ -199,14 +191,15 @@ class StartupParameters(DynamicConfig):
             self._disable_alter_system_settings(runtime, local)
         # A running server clears pending_restart when it reads its own value again, but not when the line is removed
         pinned = {
-            name: running.get(name) if value is None else value for name, value in _parameters(patch).items()
+            name: running.get(name) if value is None else value
+            for name, value in parameters_of(patch).items()
         }
-        if pinned != _parameters(patch) and self._context.inventory.has_failover:
+        if pinned != parameters_of(patch) and self._context.inventory.has_failover:
             self._send_patch(runtime, _as_config(pinned))
             _await_running(runtime, [runtime.place], REJOIN_TIMEOUT)
         if patch:
             self._send_patch(runtime, patch)
-        return [*_parameters(patch), *(f"{name} (ALTER SYSTEM)" for name in local)]
+        return [*parameters_of(patch), *(f"{name} (ALTER SYSTEM)" for name in local)]
 
     def _disable_alter_system_settings(self, runtime: Runtime, names: Sequence[str]) -> None:
         """Comment them out on every node that has not applied them either."""

@@ -13,7 +13,7 @@ from kbpg.cluster.startup import require_startable
 from kbpg.common.errors import NotConverged
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
-from kbpg.engine.model import Change, Impact, Requirement, Resource, Runtime, State, Undo, Value, Want
+from kbpg.engine.model import Change, Impact, Requirement, Resource, Runtime, Undo, Want
 from kbpg.inventory.patches import SHORT_TTL, timer_patches
 from kbpg.inventory.prediction import Fault, predict_recovery_time
 from kbpg.inventory.services import UNPATCHED_MIN_TTL
@@ -28,6 +28,7 @@ from kbpg.services.patroni import (
     UNCONFIRMED_PAUSE_KEY,
     ConfigFact,
     NodeFact,
+    parameters_of,
     primary_from_facts,
 )
 from kbpg.services.raft import rebuild_start_time
@@ -106,8 +107,7 @@ class PrimarySettings:
             config = facts.get(self._config, primary_from_facts(facts, self._node, self._hosts))
         except NotKnown:
             return LimitChanges()
-        wanted = (config.get("postgresql") or {}).get("parameters") or {}
-        return compare_standby_limits(self.current_values(facts), wanted)
+        return compare_standby_limits(self.current_values(facts), parameters_of(config))
 
 
 # --- Raft requirements ---
@@ -205,7 +205,7 @@ def desired_configuration(
     )
     memory = _memory_for_postgresql(context, hardware)
     disk = smallest_disk_size(facts, context.db_names, host_paths(context).data_mount)
-    found = ((present or {}).get("postgresql") or {}).get("parameters") or {}
+    found = parameters_of(present or {})
     connections = _parse_int(found.get("max_connections"))
     slot_names = [
         name for hooks in context.capabilities.hooks(ServiceHooks) for name in hooks.slot_names(present or {})
@@ -284,13 +284,13 @@ def sizing_facts(context: Context) -> tuple[Fact[object], ...]:
     return HardwareFact(), DiskSizeFact(paths.data_mount), InitialTempFileLimitFact(paths.pgdata)
 
 
-def flatten_config(tree: Mapping[str, Any], prefix: str = "") -> State:
+def flatten_config(tree: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
     """Return a nested mapping as `a.b.c` → text.
 
     Values are text because PATCH compares them as text (`patch_config` in patroni/utils.py): a "200" that someone
     set is never replaced by 200, and means the same to Patroni.
     """
-    flat: dict[str, Value] = {}
+    flat: dict[str, str] = {}
     for key, value in tree.items():
         name = f"{prefix}{key}"
         if isinstance(value, Mapping):
@@ -430,7 +430,7 @@ class DynamicConfig(Resource):
             runtime, leader, preloaded_libraries(current), preloaded_libraries(desired)
         )
         body = build_config_patch(current, desired)
-        self._require_startable(runtime, body.get("postgresql", {}).get("parameters") or {})
+        self._require_startable(runtime, parameters_of(body))
         if not runtime.facts.get(self._node, leader).pending_restart:
             self.replaced = current
         self._send_patch(runtime, body)

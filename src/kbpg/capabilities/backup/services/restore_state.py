@@ -84,8 +84,7 @@ def cutovers_by_host(context: Context, facts: Facts, names: Collection[str]) -> 
     try:
         return RESTORE_STATE.copies(context, facts, names, _parse_cutover)
     except DamagedState as damaged:
-        intact = RESTORE_STATE.copies(context, facts, names, _parse_cutover, skip_damaged=True)
-        raise _damaged_state_error(context, damaged, intact) from None
+        raise _damaged_state_error(context, damaged) from None
 
 
 def _parse_cutover(text: str) -> Cutover:
@@ -95,15 +94,13 @@ def _parse_cutover(text: str) -> Cutover:
     return change
 
 
-def _damaged_state_error(
-    context: Context, damaged: DamagedState, intact: dict[str, Cutover | None]
-) -> DamagedRestoreState:
+def _damaged_state_error(context: Context, damaged: DamagedState) -> DamagedRestoreState:
     def on_host(name: str, *argv: str) -> str:
         return context.ssh_command(name, shlex.join(argv))
 
     path = RESTORE_STATE.path(context)
-    if change := find_unfinished_restore(intact):
-        source = next(name for name, each in intact.items() if each == change)
+    if change := find_unfinished_restore(damaged.intact):
+        source = next(name for name, each in damaged.intact.items() if each == change)
         advice = f"{source} records an unfinished restore: copy its file"
         commands = [
             f"{on_host(source, 'cat', path)} | {on_host(name, 'tee', path)}" for name in damaged.hosts

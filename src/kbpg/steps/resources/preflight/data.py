@@ -8,16 +8,16 @@ from typing import Any
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.inventory.model import Inventory
 from kbpg.services.data_directory import (
-    DataFact,
     Ownership,
     check_data_ownership,
+    cluster_record_fact,
+    data_directory_fact,
     describe_identifier_mismatch,
     inspection_commands,
     ownership_record_path,
     parse_json_object,
 )
 from kbpg.services.docker import LABEL_SPEC
-from kbpg.services.files import FileFact
 from kbpg.services.layout import CONTAINER_DATA_PATH, PATRONI, Layout
 from kbpg.services.patroni import NodeFact
 from kbpg.steps.resources.adoption import AdoptionCheck, directory_contains, mount_sources
@@ -26,14 +26,6 @@ from kbpg.steps.resources.preflight.subject import PreflightProblem, PreflightSu
 
 ADOPT_COMMAND = "kbpg apply-all --adopt"
 """The command that takes over a cluster that kbpg did not create."""
-
-
-def data_directory_fact(inventory: Inventory) -> DataFact:
-    return DataFact(Layout(inventory.cluster.base_dir).data_mount)
-
-
-def cluster_record_fact(inventory: Inventory) -> FileFact:
-    return FileFact(ownership_record_path(inventory.cluster.base_dir))
 
 
 def is_in_initialized_cluster(subject: PreflightSubject) -> bool:

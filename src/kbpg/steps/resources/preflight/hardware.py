@@ -5,11 +5,12 @@ from __future__ import annotations
 import shlex
 
 from kbpg.inventory.document import format_exact_size
+from kbpg.services.data_directory import data_directory_fact
 from kbpg.services.layout import OWNER
 from kbpg.services.machine import DiskFact, HardwareFact
 from kbpg.services.volumes import MissingVolumesFact, late_mount_command
 from kbpg.steps.resources.files import DirectoryFact
-from kbpg.steps.resources.preflight.data import data_directory_fact, is_in_initialized_cluster
+from kbpg.steps.resources.preflight.data import is_in_initialized_cluster
 from kbpg.steps.resources.preflight.subject import PreflightProblem, PreflightSubject
 
 MINIMUM_MEMORY = 448 << 20

@@ -8,10 +8,10 @@ from typing import Any
 
 from kbpg.engine.facts import NotKnown
 from kbpg.services.connectivity import FirewallNameFact, find_blocked_ports
+from kbpg.services.data_directory import cluster_record_fact
 from kbpg.services.machine import SystemFact
 from kbpg.steps.resources.firewall import RulesFact, port_rules
 from kbpg.steps.resources.firewall import expected_rule_lines as wanted_rules
-from kbpg.steps.resources.preflight.data import cluster_record_fact
 from kbpg.steps.resources.preflight.ports import PortsFact, RequiredPort, find_port_conflicts
 from kbpg.steps.resources.preflight.subject import HostRequirements, PreflightProblem, PreflightSubject
 

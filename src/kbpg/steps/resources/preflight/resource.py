@@ -10,6 +10,7 @@ from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown
 from kbpg.engine.model import Change, Requirement, Runtime
 from kbpg.inventory.hosts import Host
 from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact
+from kbpg.services.data_directory import cluster_record_fact, data_directory_fact
 from kbpg.services.machine import ClockFact, DiskFact, HardwareFact, SystemFact
 from kbpg.services.volumes import MissingVolumesFact
 from kbpg.steps.resources.adoption import AdoptionCheck
@@ -20,8 +21,6 @@ from kbpg.steps.resources.preflight.data import (
     check_immutable_settings,
     check_majority_has_data,
     check_system_identifiers,
-    cluster_record_fact,
-    data_directory_fact,
     patroni_node_fact,
 )
 from kbpg.steps.resources.preflight.hardware import (
