@@ -268,6 +268,12 @@ def test_copying_verifying_and_cutting_over(migration, monkeypatch, small_table)
     assert superuser_calls(migration.old, migration.new) == set()
 
 
+def test_checking_a_table_without_a_key(upgrade):
+    upgrade.old.sql(f"{owner_code.SCHEMA} create table t (id int); {INDEX} create table loose (doc json)")
+    assert upgrade.check()["no-key"] == ["public.loose"]
+    assert superuser_calls(upgrade.old) == set()
+
+
 def test_resync_and_opening_the_other_version(upgrade):
     upgrade.old.sql(f"""{REPLICABLE}
         create table parent (id serial) partition by list (id);

@@ -54,7 +54,8 @@ def _keyless_tables(session: SqlConnection, mode: str, major: int) -> Iterator[O
     incomparable = []
     for table in keyless:
         try:
-            session.run(f"explain select distinct * from only {table.name}" if table.columns else "select")
+            # This only parses the query. Planning it would run the functions in the indexes
+            session.prepare(f"select distinct * from only {table.name}" if table.columns else "select")
         except psycopg.errors.UndefinedFunction:
             incomparable.append(table.name)
         except psycopg.errors.InsufficientPrivilege:
