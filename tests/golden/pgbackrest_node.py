@@ -59,7 +59,7 @@ while data := os.read(0, 32768):
 IMPORTS = """
 import json
 from pathlib import Path
-from kbpg.on_host.backup import backups, batches, host, recovery, sftp_relay
+from kbpg.on_host.backup import backups, host, recovery, sftp_relay, uploader
 from kbpg.on_host.backup.instance import Instance
 from kbpg.on_host.backup.repository import Repo
 """

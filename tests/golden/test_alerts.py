@@ -14,8 +14,7 @@ from tests.golden.containers import container, docker, server_image
 
 from kbpg.capabilities.maintenance.state import MaintenanceState, RunRecord, render_metrics
 from kbpg.capabilities.monitoring.alerts import alert_rules
-from kbpg.capabilities.monitoring.prometheus import RULES, render_prometheus_files
-from kbpg.capabilities.monitoring.scrape_targets import list_scrape_targets
+from kbpg.capabilities.monitoring.prometheus import RULES, list_scrape_targets, render_prometheus_files
 
 CONTEXT = context(
     "backup: {repositories: [{type: host}]}\nmonitoring: {}\nconsensus: etcd\n"

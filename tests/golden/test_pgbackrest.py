@@ -51,7 +51,7 @@ def test_the_agent_uploads_a_batch(node):
     segments = hold_segments(node, 9)
     code = f"""
         paths = [host.DATA / "pg_wal" / name for name in {segments}]
-        print(*(each.name for each in batches.push_batch(repo, paths)))"""
+        print(*(each.name for each in uploader.push_batch(repo, paths)))"""
     assert node.agent(code).split() == segments
     assert set(segments) <= node.archived(HOST)
 

@@ -26,8 +26,7 @@ from kbpg.engine.needs import ANY_OUTAGE, READ_FOR_DIAGNOSIS, Access, Needs, Sit
 from kbpg.engine.options import Options
 from kbpg.health.batch import LOG_READ_TIMEOUT
 from kbpg.health.collect import SnapshotObserver
-from kbpg.health.diagnose import Diagnosis, diagnose_cluster
-from kbpg.health.early_findings import EarlyFindings
+from kbpg.health.diagnose import Diagnosis, EarlyFindings, diagnose_cluster
 from kbpg.health.finding import Action, Finding, Repair, Severity
 from kbpg.health.repair import RepairAttempt, RepairContext, RepairLoop, RepairVerdict, perform_repair
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE

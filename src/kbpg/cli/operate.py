@@ -34,7 +34,7 @@ from kbpg.cluster.disruption import require_node_returns
 from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.shutdown import require_not_stalled
-from kbpg.cluster.switchover import SwitchoverResult
+from kbpg.cluster.switchover import SwitchoverResult, await_former_primary
 from kbpg.cluster.switchover import switchover as hand_over
 from kbpg.common.errors import Exit, HostError, Refused, UsageError
 from kbpg.credentials.model import NODE_SECRETS, SERVICE_SECRETS
@@ -53,7 +53,6 @@ from kbpg.operations.failover import (
     read_failover_state,
     why_not_fail_over,
 )
-from kbpg.operations.former_primary import await_former_primary
 from kbpg.operations.hooks import OperationHooks
 from kbpg.operations.reinit import reinitialize
 from kbpg.operations.restart import RestartResult, restart_nodes

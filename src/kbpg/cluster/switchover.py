@@ -39,11 +39,12 @@ from kbpg.common.parallel import Task, join_tasks, run_in_background
 from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
+from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import POLL_INTERVAL, Runtime
 from kbpg.engine.transport import sql
 from kbpg.engine.transport.host import Reader
 from kbpg.services.hooks import ServiceHooks
-from kbpg.services.patroni import NodeFact, member_name
+from kbpg.services.patroni import NodeFact, following_replicas, member_name
 
 # --- Test writes through the proxies ---
 
@@ -63,6 +64,8 @@ WRITE_TIMEOUT = 3.0
 _TEST_WRITE = (
     "select host(inet_server_addr()), pg_logical_emit_message(true, 'kbpg', 'written through a proxy')"
 )
+REJOIN_TIMEOUT = 30.0
+"""Seconds. A rewind or a clone may take hours, and the switchover does not hold the cluster's lock for that long."""
 
 
 @dataclass
@@ -462,3 +465,16 @@ def _await_patroni_confirmation(runtime: Runtime, leaving: str, leader: str) -> 
         raise NotConverged(
             f"{leaving} is still the primary {CONFIRM_TIMEOUT:g} s after the switchover was requested"
         )
+
+
+def await_former_primary(runtime: Runtime, done: SwitchoverResult) -> bool:
+    """Return whether it streams from the new primary in time. Patroni reports success before that."""
+    node = NodeFact(runtime.context.inventory.ports.patroni)
+    hosts = (done.leader, done.leaving)
+    for _ in runtime.poll(REJOIN_TIMEOUT):
+        facts = runtime.refresh_facts(dict.fromkeys(hosts, (node,)))
+        with suppress(NotKnown):
+            streams = done.leaving in following_replicas(facts, node, done.leader, hosts)
+            if streams and facts.get(node, done.leaving).is_running:
+                return True
+    return False

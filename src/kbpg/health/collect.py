@@ -11,14 +11,13 @@ from kbpg.cluster.assessment.verdict import assess
 from kbpg.cluster.records.applied import APPLIED_STATE, with_recorded_images
 from kbpg.common.errors import HostError, KbpgError
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, FactsByHost, FactStore, ShellFact, merge_facts
+from kbpg.engine.facts import Fact, Facts, FactsByHost, FactStore, ShellFact, merge_facts
 from kbpg.engine.model import CLUSTER
 from kbpg.engine.transport.host import Reader
 from kbpg.health.batch import QUERY_TIMEOUT, query_hosts
 from kbpg.health.diagnosis_hooks import DiagnosisHooks
 from kbpg.health.follow_up import follow_up_queries
 from kbpg.health.late_answers import timed_out_queries
-from kbpg.health.port_timeouts import confirm_connect_timeouts
 from kbpg.health.promise_queries import catalog_queries, diagnosis_probes, run_probes
 from kbpg.health.queries import (
     StepResources,
@@ -28,6 +27,7 @@ from kbpg.health.queries import (
 )
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE, find_slow_hosts
 from kbpg.health.snapshot import UNEXPECTED_RESPONSE, Snapshot
+from kbpg.services.connectivity import ConnectivityFact
 from kbpg.services.serving import effective_context
 
 SECONDS_PER_DATABASE = 0.1
@@ -37,6 +37,9 @@ LATE_SECONDS_PER_DATABASE = 1.0
 
 SnapshotObserver = Callable[[Snapshot, Collection[str]], None]
 """Gets an incomplete snapshot, and the hosts whose login and shell queries have their final results."""
+PORT_RETRY_TIMEOUT = 4.0
+SLOW_PORT_RETRY_TIMEOUT = 10.0
+"""Seconds for the second attempt, and for that attempt if a host is known to be slow."""
 
 
 def take_snapshot(
@@ -109,3 +112,19 @@ def snapshot_queries(context: Context, items: StepResources) -> FactsByHost:
     assessment = AssessmentQueries.for_cluster(context).by_host(context)
     added = [hooks.facts(context) for hooks in context.capabilities.hooks(DiagnosisHooks)]
     return merge_facts(assessment, catalog_queries(context), *added, build_diagnosis_queries(context, items))
+
+
+def confirm_connect_timeouts(context: Context, hosts: Mapping[str, Reader], facts: Facts) -> Facts:
+    """Repeat the port tests that timed out between connected hosts, in case sshd was only busy."""
+    connected = {host.address for host in context.hosts if host.name in hosts}
+    queries: dict[str, list[Fact[object]]] = {}
+    for host in context.hosts:
+        fact = ConnectivityFact.for_source_host(context.inventory, host)
+        states = facts.get_or_none(fact, host.name) or {}
+        if any(state == "timeout" and address in connected for (address, _), state in states.items()):
+            queries[host.name] = [fact]
+    if not queries:
+        return facts
+    timeout = SLOW_PORT_RETRY_TIMEOUT if find_slow_hosts(facts, hosts) else PORT_RETRY_TIMEOUT
+    readers = {name: hosts[name].with_min_timeout(timeout) for name in queries}
+    return facts.merged_with(query_hosts(readers, queries, deadline=2 * timeout))

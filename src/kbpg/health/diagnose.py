@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -20,7 +20,6 @@ from kbpg.engine.transport.host import Reader
 from kbpg.health.batch import QUERY_TIMEOUT
 from kbpg.health.check import CONTAINER_FAULT, PRIMARY_BLOCKED, Check, Observation, observe_problems
 from kbpg.health.checks import (
-    ca,
     certificates,
     checksums,
     clients,
@@ -54,6 +53,11 @@ from kbpg.health.snapshot import UNEXPECTED_RESPONSE, Snapshot
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.services.layout import PATRONI
 
+EARLY_CHECK_IDS = frozenset(
+    {"host-unreachable", "ssh-refused", "docker-down", "disk-full", "data-shared", "container-stopped"}
+)
+"""These depend only on one host's login and shell queries. Later evidence can explain, but not refute them."""
+
 # --- All checks, causes before their effects; docs/findings.md is generated from this list ---
 
 
@@ -76,7 +80,7 @@ def all_checks(capabilities: Capabilities) -> tuple[Check, ...]:
         *memory.MEMORY_CHECKS,
         *data_directory.IDENTITY_CHECKS,
         *certificates.CERTIFICATE_CHECKS,
-        *ca.CA_CHECKS,
+        *certificates.CA_CHECKS,
         *containers.UNFINISHED_CHECKS,
         *(check for hooks in added for check in hooks.operation_checks),
         *etcd.MIGRATION_CHECKS,
@@ -318,3 +322,20 @@ def _mask_secrets(finding: Finding, mask: Any) -> Finding:
     return dataclasses.replace(
         finding, seen=mask(finding.seen), evidence=tuple(mask(line) for line in finding.evidence)
     )
+
+
+class EarlyFindings:
+    """Passes each critical finding to `report`, once, while a diagnosis is still waiting for hosts."""
+
+    def __init__(self, report: Callable[[Finding], None]) -> None:
+        self._report = report
+        self._reported: set[FindingKey] = set()
+
+    def examine(self, snapshot: Snapshot, settled_hosts: Collection[str]) -> None:
+        checks = [check for check in checks_for(snapshot.context) if check.id in EARLY_CHECK_IDS]
+        findings = [finding for check in checks for finding in check.collect_findings(snapshot)]
+        for finding in findings:
+            is_due = finding.severity is Severity.CRITICAL and finding.host in settled_hosts
+            if is_due and finding.key not in self._reported:
+                self._reported.add(finding.key)
+                self._report(finding)

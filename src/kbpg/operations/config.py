@@ -37,7 +37,7 @@ from kbpg.services.machine import HardwareFact, minimum_hardware
 from kbpg.services.node_roles import node_parameters
 from kbpg.services.patroni import HOT_STANDBY_LIMITS, ConfigFact, NodeFact, primary_from_facts
 from kbpg.services.postgres import BLOCK_SIZE, MIN_WAL_KEEP_SIZE, PRELOAD_SETTING
-from kbpg.steps import CORE_STEPS, settings
+from kbpg.steps import CORE_STEPS, s02_patroni
 from kbpg.steps.partial_run import access_check_steps
 from kbpg.steps.resources.parameter_recovery import StartupParameters
 from kbpg.steps.resources.patroni import UNMANAGED_KEYS, desired_configuration, flatten_config, sizing_facts
@@ -205,7 +205,7 @@ def steps_for_settings(assignments: Sequence[SettingChange]) -> tuple[Step, ...]
     if any(each.name == "failover" for each in assignments):
         names = {"haproxy", "pgbouncer"}
     proxy_steps = [step for step in CORE_STEPS if step.name in names]
-    return (*access_check_steps(proxy_steps), settings.SETTINGS_STEP, *proxy_steps)
+    return (*access_check_steps(proxy_steps), s02_patroni.SETTINGS_STEP, *proxy_steps)
 
 
 def validate_settings(runtime: Runtime, assignments: Sequence[SettingChange]) -> dict[str, ValueValidation]:

@@ -9,7 +9,7 @@ from kbpg.common.errors import UsageError
 from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, PlanNotes, Resource, Stage
+from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, PlanNotes, Requirement, Resource, Stage
 from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.hosts import Host
@@ -17,10 +17,12 @@ from kbpg.inventory.zones import zone_risks
 from kbpg.services import external_etcd
 from kbpg.services.consensus import STORES
 from kbpg.services.consensus_record import IMPLIED_RECORD, find_record, record_facts
+from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.etcd import ROOT_PASSWORD_FILE
 from kbpg.services.etcd_revocation import CRL_FILE, Revocations
 from kbpg.services.files import combined_digest
-from kbpg.services.layout import BRIDGE, ETCD, OWNER, RAFT_VOTER, host_paths
+from kbpg.services.layout import BRIDGE, ETCD, OWNER, PATRONI, RAFT_VOTER, host_paths
+from kbpg.services.node_roles import is_configured_as_voter, patroni_config_fact
 from kbpg.services.state_file import CONSENSUS_STATE
 from kbpg.services.templates import render, templates_directory
 from kbpg.steps.images import etcd_image
@@ -36,7 +38,6 @@ from kbpg.steps.resources.files import Directory, File
 from kbpg.steps.resources.first_primary import FirstPrimary
 from kbpg.steps.resources.identity import RemovedFile
 from kbpg.steps.resources.image import Images
-from kbpg.steps.resources.node_roles import NoVote
 from kbpg.steps.selection import StageId
 
 STOP_TIMEOUT = 15
@@ -260,3 +261,21 @@ def _container(context: Context, host: Host) -> EtcdContainer:
         restart_for=combined_digest([context.pki.ca]),
     )
     return EtcdContainer(context, spec, ContainerConfiguration(ETCD, paths.loaded_config_marker(ETCD), ""))
+
+
+class NoVote(Requirement):
+    """A replica-only host does not run as a voter. `operations/host_removal.py` sees to that before the steps."""
+
+    id = "patroni:replica only"
+
+    def __init__(self, context: Context) -> None:
+        self._config = patroni_config_fact(context)
+        self.facts = (self._config, DB_CONTAINERS)
+
+    def problem(self, facts: Facts) -> list[str]:
+        if not is_configured_as_voter(facts.get(self._config)) or PATRONI not in facts.get(DB_CONTAINERS):
+            return []
+        return [
+            "this host still has a vote, which only kbpg apply-all without --host takes away",
+            "hint: if the cluster is down or being upgraded, keep the host's role for now",
+        ]

@@ -8,8 +8,9 @@ from functools import partial
 from kbpg.compat.node_scripts import RemovedFormerScripts
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Rollout, Stage, on_each
+from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Rollout, Stage, Step, on_each
 from kbpg.inventory.hosts import Host
+from kbpg.inventory.patches import timer_patches
 from kbpg.services.layout import OWNER, PATRONI, REPLICATION_USER, REWIND_USER, host_paths
 from kbpg.services.machine import smallest_disk_size
 from kbpg.services.patroni import NodeFact
@@ -56,6 +57,7 @@ from kbpg.steps.resources.patroni import (
     NoUnfinishedRaftRebuild,
     PendingRestart,
     SameRaftPassword,
+    TimersSupported,
     desired_configuration,
     sizing_facts,
 )
@@ -64,7 +66,17 @@ from kbpg.steps.resources.rolling import RestartOrder
 from kbpg.steps.resources.shrinking_pools import ShrunkPools
 from kbpg.steps.resources.versions import RecordedVersions, VersionsRecordedBeforeUpdate
 from kbpg.steps.s03_haproxy import reload_haproxy_config
-from kbpg.steps.selection import StageId
+from kbpg.steps.selection import StageId, select_stages
+
+SETTINGS_STAGES = (
+    StageId.NOT_PAUSED,
+    StageId.POOLS,
+    StageId.CONFIGURATION,
+    StageId.CLUSTER_HEALTHY,
+    StageId.RESTARTS,
+)
+"""In order. The configuration precedes the wait for the cluster, so that a node that a bad setting
+prevents from starting gets the corrected one."""
 
 
 def stages(
@@ -245,3 +257,17 @@ def _replication_roles(context: Context) -> list[Role]:
         Role(context, REPLICATION_USER, credentials.replication_password, replication=True),
         Role(context, REWIND_USER, credentials.rewind_password),
     ]
+
+
+def settings_stages(context: Context) -> Sequence[Stage]:
+    """Return the stages for an existing cluster. Its images are not rebuilt, so they must support the timers."""
+    needed = select_stages(stages(context), SETTINGS_STAGES)
+    if not timer_patches(context.inventory, context.inventory.timers):
+        return needed
+    taken = on_each(context.db_names, TimersSupported(context))
+    return [Stage("timers", taken, requirement=True), *needed]
+
+
+SETTINGS_STEP = Step(
+    2, "patroni", "Patroni's dynamic configuration, and any restarts that it requires", settings_stages
+)

@@ -19,7 +19,7 @@ from tests.lab.harness import DB, PROXIES, Lab
 from tests.lab.load import no_client_errors, writing
 from tests.lab.shared_changes import growing_pools
 
-from kbpg.capabilities.monitoring.scrape_targets import list_scrape_targets
+from kbpg.capabilities.monitoring.prometheus import list_scrape_targets
 from kbpg.inventory.load import load
 
 pytestmark = pytest.mark.ordered

@@ -17,7 +17,7 @@ from tests.lab.faults import await_findings, passwords, replica
 from tests.lab.harness import PROXIES
 from tests.lab.load import writing
 
-from kbpg.capabilities.monitoring.scrape_targets import list_scrape_targets
+from kbpg.capabilities.monitoring.prometheus import list_scrape_targets
 from kbpg.inventory.load import load
 from kbpg.inventory.types import METRICS_ROLE
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from kbpg.credentials.certificate_store import CaStage
-from kbpg.health.checks.ca import CA_CHECKS, check_ca_key, check_ca_replacement
+from kbpg.health.checks.certificates import CA_CHECKS, check_ca_key, check_ca_replacement
 
 
 @pytest.mark.parametrize(

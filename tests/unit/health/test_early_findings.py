@@ -8,8 +8,7 @@ from tests.fakes.health_scenario import Scenario
 
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.health.batch import QUERY_TIMEOUT
-from kbpg.health.diagnose import checks_for, diagnose_cluster
-from kbpg.health.early_findings import EARLY_CHECK_IDS, EarlyFindings
+from kbpg.health.diagnose import EARLY_CHECK_IDS, EarlyFindings, checks_for, diagnose_cluster
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE
 
 NEVER = 1e9

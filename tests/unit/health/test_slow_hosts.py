@@ -26,8 +26,8 @@ from kbpg.engine.transport.connect import _log_in_or_retry
 from kbpg.engine.transport.host import Output, Reader
 from kbpg.engine.transport.sql import Login, is_timeout
 from kbpg.health.batch import QUERY_TIMEOUT, _overdue_queries, query_hosts
+from kbpg.health.collect import confirm_connect_timeouts
 from kbpg.health.finding import Severity
-from kbpg.health.port_timeouts import confirm_connect_timeouts
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE, Slowness, SlownessFact, find_slow_hosts
 from kbpg.health.status import build_status, status_queries
 from kbpg.inventory.hosts import Ssh

@@ -38,7 +38,7 @@ def test_the_map_names_only_existing_shards(shards):
     ("file", "expected"),
     [
         ("README.md", set()),
-        ("src/kbpg/capabilities/maintenance/certificates.py", {"maintenance", "tls"}),
+        ("src/kbpg/health/checks/certificates.py", {"journey", "health", "promises", "tls"}),
         ("tests/lab/tls/test_tls_mode.py", {"tls"}),
         ("tests/lab/taking_over.py", {"takeover", "takeover_old"}),
         ("tests/lab/s3.py", {"backup", "observability", "restore", "size"}),

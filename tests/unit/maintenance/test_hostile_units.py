@@ -15,7 +15,7 @@ from tests.fakes.small_cluster import HOSTS
 from tests.lab.systemd import running_timer
 
 from kbpg.__main__ import run_command_line
-from kbpg.capabilities.maintenance.units import render_units
+from kbpg.capabilities.maintenance.cli_units import render_units
 
 SECTIONS = "maintenance: {days: [sun], start: '04:00'}\nmonitoring: {}\n"
 HOSTILE = "a b%h ${HOME} \"'\\é;"

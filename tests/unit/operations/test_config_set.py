@@ -48,7 +48,7 @@ from kbpg.operations.config import (
 )
 from kbpg.services.machine import Hardware, HardwareFact
 from kbpg.services.patroni import NodeFact
-from kbpg.steps import settings
+from kbpg.steps import s02_patroni
 
 CONTEXT = context()
 SERVER, NODE = SettingsFact(CONTEXT.superuser_login()), NodeFact(8008)
@@ -354,7 +354,7 @@ def test_validation_fails_without_a_primary() -> None:
 
 def outcome(resource: str, status: Status) -> ResourceOutcome:
     found = Comparison(Placed("db-1", Value("x")), Change({}, {"a": 1}), Impact.NONE, ("why",))
-    made = ResourceOutcome.from_comparison(settings.SETTINGS_STEP, found, status)
+    made = ResourceOutcome.from_comparison(s02_patroni.SETTINGS_STEP, found, status)
     return ResourceOutcome(made.step, made.place, resource, status, made.lines)
 
 
@@ -373,14 +373,14 @@ def test_only_a_healthy_cluster_is_changed(resource: str, status: Status, fits: 
 
 
 def test_settings_apply_a_subset_of_stages_and_presets_also_the_proxy_steps() -> None:
-    stages = [each.title for each in settings.SETTINGS_STEP.stages(CONTEXT)]
+    stages = [each.title for each in s02_patroni.SETTINGS_STEP.stages(CONTEXT)]
     assert stages == ["not paused", "pools", "configuration", "cluster", "restarts"]
     assert [each.number for each in config.steps_for_settings(parse_assignments(["ttl=25"]))] == [2]
     assert [
         each.number for each in config.steps_for_settings(parse_assignments(["max_connections=900"]))
     ] == [2, 3]
     # An older image rejects this ttl, so all nodes must have the new one
-    first = settings.SETTINGS_STEP.stages(context("failover: instant\n"))[0]
+    first = s02_patroni.SETTINGS_STEP.stages(context("failover: instant\n"))[0]
     assert first.requirement
     assert [(each.place, each.resource.id) for each in first.items] == [(n, "patroni:ttl") for n in DATABASES]
     assert [each.number for each in config.steps_for_settings(parse_assignments(["failover=fast"]))] == [

@@ -5,9 +5,9 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, runtime
 
 from kbpg.cli.operate import _format_switchover_result
+from kbpg.cluster import switchover
 from kbpg.cluster.switchover import SwitchoverResult
 from kbpg.engine.facts import NotKnown
-from kbpg.operations import former_primary
 from kbpg.services.patroni import NodeFact, NodeStatus, StreamingReplica
 
 DONE = SwitchoverResult(leaving="db-1", leader="db-2")
@@ -38,7 +38,7 @@ def wait_through(states):
             cluster.facts._knowledge.put(name, {NodeFact(8008).key: status})
 
     cluster = runtime("db-1", {name: FakeHost(name) for name in DATABASES}, {}, look=advance)
-    return former_primary.await_former_primary(cluster, DONE)
+    return switchover.await_former_primary(cluster, DONE)
 
 
 def test_it_waits_until_the_former_primary_runs_and_streams(clock):

@@ -10,8 +10,7 @@ import yaml
 from tests.fakes.small_cluster import context
 
 from kbpg.capabilities.monitoring.alerts import alert_rules
-from kbpg.capabilities.monitoring.prometheus import render_prometheus_files
-from kbpg.capabilities.monitoring.scrape_targets import list_scrape_targets
+from kbpg.capabilities.monitoring.prometheus import list_scrape_targets, render_prometheus_files
 
 
 def configuration(settings: str = "", **more: str) -> dict[str, Any]:

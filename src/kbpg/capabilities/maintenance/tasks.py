@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 
-from kbpg.capabilities.maintenance import certificates, packages, readiness
+from kbpg.capabilities.maintenance import packages, readiness
 from kbpg.capabilities.maintenance.host_updates import reboot_reason, runs_controller
 from kbpg.capabilities.maintenance.window_run import (
     ContainedFailure,
@@ -19,11 +20,15 @@ from kbpg.cli.session import Session
 from kbpg.cli.session_setup import runtime_for_session
 from kbpg.common.errors import NotConverged
 from kbpg.common.local import format_kbpg_command
-from kbpg.credentials.renewal import due_certificates
+from kbpg.credentials.renewal import all_leaves, due_certificates, renew_due_certificates
+from kbpg.engine.compare import ProgressListener, Report
 from kbpg.engine.model import Runtime, Status
+from kbpg.engine.run import Run
 from kbpg.engine.transport.reconnecting import ReconnectingHosts, connect_one
 from kbpg.inventory.maintenance import Task
 from kbpg.operations import image_update, reboot
+from kbpg.services.installed_certificates import RENEWED_STATE
+from kbpg.steps.rotation import certificate_steps
 
 
 def renew_certificates(run: WindowRun) -> None:
@@ -33,7 +38,7 @@ def renew_certificates(run: WindowRun) -> None:
             return
         run.begin_change(session)
         runtime = runtime_for_session(session, run.console)
-        report = certificates.renew_certificates(runtime, StepPrinter(run.console))
+        report = _apply_renewed_certificates(runtime, StepPrinter(run.console))
     if failures := report.outcomes_with_status(Status.FAILED):
         raise NotConverged(
             "could not install the renewed certificates",
@@ -156,3 +161,16 @@ TASK_FUNCTIONS: Mapping[Task, Callable[[WindowRun], None]] = {
     "packages": upgrade_packages,
     "reboots": reboot_hosts,
 }
+
+
+def _apply_renewed_certificates(runtime: Runtime, listener: ProgressListener) -> Report:
+    """The hosts record the certificates first, so that any controller's apply-all finishes an interrupted renewal.
+
+    This applies whole steps, so the hosts must match the inventory. No local file changes. Raises `KbpgError`.
+    """
+    pki = renew_due_certificates(runtime.context.pki, runtime.context.inventory.pki_path, datetime.now(UTC))
+    context = replace(runtime.context, pki=pki)
+    bundle = "".join(leaf.certificate.decode() for leaf in all_leaves(pki).values())
+    for host in runtime.hosts.values():
+        RENEWED_STATE.write(context, host, bundle)
+    return Run(context, runtime.hosts, runtime.controller, listener).apply(certificate_steps(context))

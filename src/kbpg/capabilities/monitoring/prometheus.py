@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 from kbpg.capabilities.monitoring import heartbeat
 from kbpg.capabilities.monitoring.alerts import alert_rules
-from kbpg.capabilities.monitoring.scrape_targets import Target, list_scrape_targets
 from kbpg.credentials.certificate_store import CA_FILE
+from kbpg.inventory.pooler_processes import (
+    pooler_processes,
+)
 from kbpg.services.templates import yaml_block
 
 if TYPE_CHECKING:
@@ -27,6 +31,9 @@ DROPPED_METRICS: Mapping[str, tuple[str, str]] = {
 """By job: one metric to keep, and the name prefixes of metrics to drop. The exporters' own runtime metrics are
 dropped for every job."""
 RUNTIME_METRIC_PREFIXES = "go_|promhttp_"
+if TYPE_CHECKING:
+    from kbpg.inventory.hosts import Host
+    from kbpg.inventory.model import Inventory
 
 
 def render_prometheus_files(context: Context, *, alertmanager: str | None = None) -> dict[str, bytes]:
@@ -92,3 +99,28 @@ def _metric_drop_rules(job: str) -> Iterable[dict[str, Any]]:
     yield {"source_labels": ["__name__"], "regex": kept, "target_label": _KEEP_LABEL, "replacement": "1"}
     yield {"source_labels": [_KEEP_LABEL, "__name__"], "regex": f";({begins}).*", "action": "drop"}
     yield {"regex": _KEEP_LABEL, "action": "labeldrop"}
+
+
+@dataclass(frozen=True)
+class Target:
+    """The `/metrics` endpoint of one service on one host. `job` is the kind of service."""
+
+    job: str
+    host: Host
+    port: int
+
+
+def list_scrape_targets(inventory: Inventory, nodes: Sequence[Host] = ()) -> Iterator[Target]:
+    """Yield all targets, grouped by job. During an upgrade, `nodes` are the db hosts that serve clients."""
+    ports = inventory.ports
+    nodes = nodes or inventory.db
+    processes = pooler_processes(inventory.pgbouncer.processes)
+    for job, port, hosts in (
+        ("patroni", ports.patroni, nodes),
+        ("haproxy", ports.stats, inventory.proxies),
+        ("postgresql", ports.postgresql_metrics, nodes),
+        *(("pgbouncer", each.metrics_port(ports.pgbouncer_metrics), inventory.proxies) for each in processes),
+        ("host", ports.host_metrics, inventory.hosts),
+    ):
+        for host in hosts:
+            yield Target(job, host, port)

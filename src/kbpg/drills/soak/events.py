@@ -11,14 +11,16 @@ from kbpg.common.errors import KbpgError, Refused
 from kbpg.credentials import storage
 from kbpg.drills import host_faults, stalls
 from kbpg.drills.hooks import DrillHooks, with_additions
-from kbpg.drills.soak import cluster, inventory_changes, outdated_files, store_loss, workloads
+from kbpg.drills.soak import cluster, inventory_changes, outdated_files, workloads
 from kbpg.drills.soak.state import Event, Soak
 from kbpg.drills.undo import BOOT_TIMEOUT
 from kbpg.engine.capability import Capabilities
 from kbpg.inventory.model import Inventory
+from kbpg.services.layout import ETCD, PATRONI, host_paths
 
 SERVICE_PASSWORDS = ("superuser", "replication", "rewind", "pgbouncer")
 """The passwords besides the application's that PostgreSQL stores, and that a restore could therefore roll back."""
+_ERASE_STORE = f'docker kill {PATRONI} {ETCD}; rm -rf "$1"/* "$2"/data'
 
 
 def _switch_wal(soak: Soak, random: Random) -> str:
@@ -139,6 +141,29 @@ def _skip_reason_for_ca_replacement(inventory: Inventory, lab: bool) -> str:
     return _skip_reason_with_external_certificates(inventory, lab)
 
 
+def lose_store(soak: Soak, random: Random) -> str:
+    """The store loses all its data while one replica is behind, and that replica starts first."""
+    ground = soak.ground
+    paths = host_paths(ground.context)
+    names = ground.context.db_names
+    primary = ground.current_primary()
+    behind = random.choice([name for name in names if name != primary])
+    ground.links.call_on_host(behind, lambda host: host.run(["docker", "kill", PATRONI]))
+    soak.clients.await_commits()
+    erase = ["sh", "-c", _ERASE_STORE, "kbpg-drill", paths.raft_dir, paths.etcd_data_dir]
+    for name in names:
+        ground.links.call_on_host(name, lambda host: host.run(erase))
+    ground.links.call_on_host(behind, lambda host: host.run(["docker", "start", PATRONI]))
+    soak.kbpg("apply-all")
+    return f"{behind} was behind"
+
+
+def _store_loss_skip_reason(inventory: Inventory, lab: bool) -> str:
+    if "store-loss" not in inventory.store_profile.drills:
+        return "kbpg does not manage the consensus store"
+    return "" if lab else "an interruption would leave the cluster without a primary"
+
+
 CORE_EVENTS = (
     Event("wal-switch", _switch_wal, count=5),
     Event("failover", _failover, needs_healthy=True, unavailable=_skip_reason_without_power_control),
@@ -174,7 +199,7 @@ CORE_EVENTS = (
         partial(outdated_files.apply_outdated_files, _rotate_passwords),
         outdated_files.skip_reason,
     ),
-    Event.without_faults("store-loss", store_loss.lose_store, store_loss.skip_reason),
+    Event.without_faults("store-loss", lose_store, _store_loss_skip_reason),
     Event.without_faults("workloads", workloads.run_one_round, workloads.skip_reason),
     Event.without_faults("ca-replacement", _replace_ca, _skip_reason_for_ca_replacement),
 )

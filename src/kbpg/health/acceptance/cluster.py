@@ -20,6 +20,7 @@ from kbpg.health.acceptance.check import (
     verdict_from_problems,
 )
 from kbpg.health.acceptance.subject import AcceptanceSubject, make_pgbouncer_config_fact
+from kbpg.health.checks.layout import check_virtual_ip
 from kbpg.health.checks.postgres import check_pgvector_installed, check_pgvector_version
 from kbpg.health.checks.proxies import check_read_write_routing
 from kbpg.inventory.access_rules import pgbouncer_auth_type
@@ -31,6 +32,7 @@ from kbpg.services.consensus import consensus_store
 from kbpg.services.haproxy import Server
 from kbpg.services.layout import HAPROXY, PGBOUNCER
 from kbpg.services.patroni import hosts_by_member
+from kbpg.services.virtual_ip import client_errors
 
 REPLICA_CATCH_UP_TIMEOUT = 5.0
 """Seconds for a replica to replay up to the primary's WAL position at the start; measured: milliseconds."""
@@ -425,4 +427,17 @@ PROXY_CHECKS = (
     AcceptanceCheck("pgbouncer-scram", "SCRAM", "PgBouncer", check_pgbouncer_scram),
     AcceptanceCheck("pgbouncer-pool", "pool configured", "PgBouncer", check_pgbouncer_pool_sizes),
     AcceptanceCheck("pgbouncer-mode", "transaction mode", "PgBouncer", check_pgbouncer_transaction_mode),
+)
+
+
+def check_clients_reach_virtual_ip(subject: AcceptanceSubject) -> CheckVerdict:
+    address = subject.context.inventory.cluster.virtual_ip
+    errors = client_errors(subject.context, subject.snapshot.facts)
+    problems = [each.seen for each in check_virtual_ip(subject.snapshot)]
+    problems += [f"a query from {name} through {address} fails: {why}" for name, why in errors.items()]
+    return verdict_from_problems(problems, f"the application's queries work through {address}", [])
+
+
+VIRTUAL_IP_CHECK = AcceptanceCheck(
+    "virtual-ip", "the virtual IP address", "PgBouncer", check_clients_reach_virtual_ip, ("leader",)
 )

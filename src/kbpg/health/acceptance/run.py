@@ -16,7 +16,7 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.journal import Redactor
 from kbpg.engine.transport import sql
 from kbpg.engine.transport.host import Reader
-from kbpg.health.acceptance import access, cluster, live, virtual_ip
+from kbpg.health.acceptance import access, cluster, live
 from kbpg.health.acceptance.attempts import AttemptFailed, attempt_each
 from kbpg.health.acceptance.check import (
     AcceptanceCheck,
@@ -93,7 +93,7 @@ def validate(
 def _checks_for(context: Context) -> list[AcceptanceCheck]:
     checks = list(ALL_CHECKS)
     if context.inventory.cluster.virtual_ip:
-        checks.insert(checks.index(cluster.PROXY_CHECKS[-1]) + 1, virtual_ip.CHECK)
+        checks.insert(checks.index(cluster.PROXY_CHECKS[-1]) + 1, cluster.VIRTUAL_IP_CHECK)
     return checks
 
 

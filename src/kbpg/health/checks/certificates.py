@@ -1,4 +1,4 @@
-"""Health checks for the expiry of certificates."""
+"""Health checks of the certificates, and of kbpg's own CA."""
 
 from __future__ import annotations
 
@@ -6,15 +6,17 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from kbpg.credentials.certificate_store import WARN_BEFORE, certificate_file_name
-from kbpg.engine.model import CONTROLLER
+from kbpg.credentials.certificate_store import WARN_BEFORE, CaStage, certificate_file_name
+from kbpg.credentials.client_certificates import ClientCertificates
+from kbpg.engine.model import CLUSTER, CONTROLLER
 from kbpg.health.check import Check, Observation
-from kbpg.health.checks.access import expiring_client_certificates
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
+from kbpg.inventory.access_rules import certificate_roles
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import CA, CLIENT
 from kbpg.services.files import FileFact
+from kbpg.steps.resources.client_certificates import merged_with_proxies
 from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE, host_tls_path
 
 if TYPE_CHECKING:
@@ -170,5 +172,62 @@ CERTIFICATE_CHECKS = (
         "once it has expired, the cluster's services and clients that verify it can no longer connect",
         "{kbpg} credentials renew-tls",
         check_certificate_expiry,
+    ),
+)
+
+
+def expiring_client_certificates(snapshot: Snapshot, now: datetime) -> Iterable[Observation]:
+    """Yield the certificates that expire soon and are not revoked. Step 04's drift check reads the lists."""
+    roles = certificate_roles(snapshot.inventory)
+    if not roles:
+        return
+    for each in sorted(merged_with_proxies(ClientCertificates(), snapshot.context, snapshot.facts).trusted):
+        if each.role in roles and each.expires - now < WARN_BEFORE:
+            yield Observation(
+                CLUSTER,
+                f"client {each} {'expires' if each.expires > now else 'expired'} on {each.expires:%Y-%m-%d}",
+                remedy=f"{{kbpg}} access issue {each.role} DIRECTORY; once the application uses the new one, "
+                f"{{kbpg}} access revoke {each.id}",
+                why="once it has expired, the application that uses it can no longer connect",
+                subject=each.id,
+            )
+
+
+def check_ca_key(snapshot: Snapshot) -> Iterable[Observation]:
+    pki = snapshot.context.pki
+    if pki.ca_key_lost and not pki.replacement:
+        yield Observation(CONTROLLER, f"{snapshot.inventory.pki_path}/ca.key does not exist")
+
+
+def check_ca_replacement(snapshot: Snapshot) -> Iterable[Observation]:
+    stage = snapshot.context.pki.replacement
+    if stage is CaStage.TRUSTING:
+        yield Observation(
+            CONTROLLER,
+            "a new CA has been created, but the certificates are still from the old one",
+            remedy=f"give {snapshot.inventory.pki_path}/ca.crt to every client, then "
+            "{kbpg} credentials replace-ca finish",
+        )
+    elif stage:
+        absent = "a site" if snapshot.inventory.site else "a host"
+        yield Observation(CONTROLLER, f"the switch to the new CA was interrupted, or {absent} was down")
+
+
+CA_CHECKS = (
+    Check(
+        "ca-key-missing",
+        "the CA's key is missing",
+        Severity.WARNING,
+        "no certificate can be renewed, and no host can be added",
+        "restore ca.key from a backup, or {kbpg} credentials replace-ca",
+        check_ca_key,
+    ),
+    Check(
+        "ca-replacement-unfinished",
+        "the replacement of the CA is unfinished",
+        Severity.WARNING,
+        "services may still trust the old CA, and a site that has missed the new one cannot replicate",
+        "{kbpg} credentials replace-ca finish",
+        check_ca_replacement,
     ),
 )

@@ -7,15 +7,16 @@ a segment that another repository does not accept. One uploader per repository r
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+import uuid
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextlib import suppress
 from pathlib import Path
 
 from kbpg.common.units import DAY
 from kbpg.common.wait import Poll
 from kbpg.common.wal import is_segment, timeline_of
-from kbpg.on_host.backup import cluster, host
-from kbpg.on_host.backup.batches import in_batches, push_batch
+from kbpg.on_host.backup import cluster, host, parallelism
 from kbpg.on_host.backup.messages import ArchiveRepair
 from kbpg.on_host.backup.repository import ArchivedFile, Repo, checksum_of, repos
 from kbpg.on_host.backup.sources import conflict_marker
@@ -38,6 +39,8 @@ _PRIMARY_QUEUE = """
 select pg_walfile_name(pg_current_wal_insert_lsn()),
        array(select left(name, -6) from pg_ls_archive_statusdir() where name like '%.ready')
 """
+BATCH_FILES = 64
+"""archive_command may have to wait for the upload of this many files."""
 
 
 class Uploader:
@@ -238,3 +241,30 @@ def clean_spool() -> None:
         ),
     ):
         path.unlink(missing_ok=True)
+
+
+def in_batches(paths: Sequence[Path]) -> Iterator[Sequence[Path]]:
+    for start in range(0, len(paths), BATCH_FILES):
+        yield paths[start : start + BATCH_FILES]
+
+
+def push_batch(repo: Repo, paths: Sequence[Path]) -> Iterator[Path]:
+    """Archive files, and yield each one that the repository has accepted. Hold `upload_lock`.
+
+    No upload starts after an error, which is raised at the end.
+    """
+    if not paths:
+        return
+    first, *others = paths
+    repo.push(first)  # a failing repository fails here, and not once for each file
+    yield first
+    # A repository server admits one archive-push at a time, except those with the same exec-id
+    shared_lock = f"--exec-id={uuid.uuid4()}"
+    with ThreadPoolExecutor(parallelism.wal_processes()) as pool:
+        uploads = {path: pool.submit(repo.push, path, shared_lock) for path in others}
+        wait(uploads.values(), return_when=FIRST_EXCEPTION)
+        pool.shutdown(cancel_futures=True)
+    finished = {path: upload for path, upload in uploads.items() if not upload.cancelled()}
+    yield from (path for path, upload in finished.items() if not upload.exception())
+    for upload in finished.values():
+        upload.result()

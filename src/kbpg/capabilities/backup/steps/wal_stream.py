@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from kbpg.capabilities.backup.resources.stream_role import StreamRole
 from kbpg.capabilities.backup.services import pgbackrest, wal_stream
 from kbpg.capabilities.backup.services.wal_stream import SafeFact
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CLUSTER, Placed, Resource, Stage, State
+from kbpg.engine.model import ABSENT, CLUSTER, Change, Placed, Resource, Runtime, Stage, State, Want
 from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import STREAM_ROLE
@@ -18,6 +17,7 @@ from kbpg.services.docker import STREAM_CONTAINER
 from kbpg.services.layout import OWNER, WAL_STREAM, host_paths, repository_path
 from kbpg.services.patroni import NodeFact, primary_from_facts
 from kbpg.services.scripts import WAL_RECEIVER
+from kbpg.services.sql_facts import RolesFact
 from kbpg.steps.images import patroni_image
 from kbpg.steps.node import ConfigDirectory
 from kbpg.steps.resources.container import (
@@ -29,6 +29,7 @@ from kbpg.steps.resources.container import (
     restart_container,
     tmpfs_mount,
 )
+from kbpg.steps.resources.databases import PrimaryResource
 from kbpg.steps.resources.files import Directory, File
 from kbpg.steps.resources.probe import Probe
 
@@ -39,6 +40,13 @@ MEMORY = 128 << 20
 """The receiver's memory limit in bytes; it needs 9 MB."""
 DEADLINE = 30.0
 """Seconds for the primary to start streaming to the receiver."""
+_DESIRED_STATE: State = {
+    "login": True,
+    "valid": True,
+    "superuser": False,
+    "replication": True,
+    "password": "none",
+}
 
 
 def stages(context: Context) -> Sequence[Stage]:
@@ -123,3 +131,36 @@ def _streaming_probe(context: Context, keeper: Host) -> Probe:
         deadline=DEADLINE,
         evidence_of=partial(read_log_tail, name=WAL_STREAM, host=keeper.name),
     )
+
+
+class StreamRole(PrimaryResource):
+    """The role exists only if `wanted`. pg_hba.conf admits it only with that proxy's client certificate."""
+
+    id = f"role:{STREAM_ROLE}"
+
+    def __init__(self, context: Context, *, wanted: bool) -> None:
+        super().__init__(context)
+        self._wanted = wanted
+        self._roles = RolesFact(self._login)
+        self.facts = (self._roles,)
+
+    def want(self, facts: Facts) -> Want:
+        return _DESIRED_STATE if self._wanted else ABSENT
+
+    def have(self, facts: Facts) -> Want:
+        found = self.on_primary(facts, self._roles).get(STREAM_ROLE)
+        if found is None:
+            return ABSENT
+        shown = {name: bool(found[name]) for name in ("login", "valid", "superuser", "replication")}
+        return {**shown, "password": "set" if found["verifier"] else "none"}
+
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        from psycopg.sql import SQL, Identifier
+
+        name = Identifier(STREAM_ROLE)
+        if not self._wanted:
+            self.execute(runtime, SQL("DROP ROLE {}").format(name))
+            return
+        verb = SQL("CREATE" if change.have is ABSENT else "ALTER")
+        options = "LOGIN REPLICATION NOSUPERUSER PASSWORD NULL VALID UNTIL 'infinity'"
+        self.execute(runtime, SQL("{} ROLE {} WITH {}").format(verb, name, SQL(options)))
