@@ -17,7 +17,7 @@ from kbpg.common.prompts import SUDO_PASSWORD_VARIABLE, subprocess_environment
 from kbpg.engine.options import Options
 from kbpg.inventory.model import Inventory
 
-PROGRAM = (sys.executable, "-m", "kbpg")
+PROGRAM = (sys.executable, "-P", "-m", "kbpg")
 TIMEOUT = 900.0
 """Seconds for a command; the cluster holds almost no data."""
 INTERRUPT_TIMEOUT = 30.0
