@@ -22,8 +22,9 @@ from kbpg.cluster.records.snapshot import (
     snapshot_of_contents,
     take_snapshot,
 )
+from kbpg.common.durable import fsync
 from kbpg.common.errors import KbpgError, Refused
-from kbpg.common.local import replace_file, sync_directory
+from kbpg.common.local import replace_file
 from kbpg.compat.inventory_record import redact_revisions
 from kbpg.engine.options import Options
 from kbpg.inventory.document import DocumentError
@@ -173,7 +174,7 @@ def _replace_files(options: Options, changes: Sequence[FileChange]) -> list[Path
             try:
                 saved.parent.mkdir(mode=0o700, exist_ok=True)
                 replace_file(saved, each.before, mode=0o600)
-                sync_directory(saved.parent)
+                fsync(saved.parent)
             except OSError as error:
                 raise KbpgError(f"{saved}: cannot be written: {error.strerror}") from error
             copies.append(saved)

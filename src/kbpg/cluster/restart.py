@@ -18,7 +18,7 @@ from kbpg.common.errors import HostError, NotConverged
 from kbpg.engine.facts import ShellFact
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Output
-from kbpg.services.patroni import NodeFact
+from kbpg.services.patroni import NodeFact, read_node
 
 # --- Waiting for pg_rewind before Patroni is stopped ---
 
@@ -88,8 +88,7 @@ def restart_postgresql(runtime: Runtime, pause_options: PauseOptions = LENIENT_P
     through their proxy succeeds, or until the `PauseDeadline`. Reports and returns, by proxy, why clients may wait
     longer. Raises `HostError`, or `NotConverged` if transactions do not finish, or `Refused` for a long wait.
     """
-    node = NodeFact(runtime.context.inventory.ports.patroni)
-    status = runtime.read(node, runtime.place)
+    status = read_node(runtime, runtime.place)
     if status is None or not status.is_primary:
         with suppress(HostError):  # a restartpoint shortens both the shutdown and the replay
             checkpoint(runtime, runtime.place)
@@ -124,9 +123,8 @@ def restart_primary_in_place(
 
 def _await_start(runtime: Runtime, seconds: float) -> None:
     """Wait for PostgreSQL in a new container. Raises `StartFailed`, so that clients do not wait in vain."""
-    node = NodeFact(runtime.context.inventory.ports.patroni)
     for _ in runtime.poll(seconds, each=[runtime.place]):
-        if (status := runtime.read(node, runtime.place)) and status.is_running:
+        if (status := read_node(runtime, runtime.place)) and status.is_running:
             return
         raise_if_start_keeps_failing(runtime)
 
@@ -170,9 +168,8 @@ def _await_new_postmaster(runtime: Runtime, former: str, seconds: float) -> bool
     Patroni reports a failed restart while PostgreSQL is still replaying, but lets it continue. The wait ends early if
     PostgreSQL is no longer starting.
     """
-    node = NodeFact(runtime.context.inventory.ports.patroni)
     for _ in poll_while_advancing(runtime, [runtime.place], seconds):
-        found = runtime.read(node, runtime.place)
+        found = read_node(runtime, runtime.place)
         if found and found.is_running and found.started != former:
             return True
         if found and not found.is_running and found.state not in RESTARTING_STATES:

@@ -15,7 +15,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport import sql
 from kbpg.services.checkpointer import NO_DEADLINE, SAMPLE_INTERVAL, CheckpointerWatch
-from kbpg.services.patroni import NodeFact
+from kbpg.services.patroni import read_node
 
 FENCE_HINT = "if the primary hangs, use kbpg failover fence"
 
@@ -122,7 +122,7 @@ def _time_checkpoint(runtime: Runtime, host: str, expected_seconds: float) -> fl
 
 
 def require_not_stalled(runtime: Runtime, primary: str) -> None:
-    node = runtime.read(NodeFact(runtime.context.inventory.ports.patroni), primary)
+    node = read_node(runtime, primary)
     if node and node.progress.blocks_writes:
         raise Refused(
             f"{primary} cannot shut down cleanly: {node.progress.describe_stall()}",

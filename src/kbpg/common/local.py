@@ -13,6 +13,8 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
+from kbpg.common.durable import fsync
+
 # --- Decoding text files ---
 
 
@@ -157,20 +159,11 @@ def create_file(file: Path, content: bytes) -> None:
             if os.path.lexists(file):
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(file)) from problem
             temporary.replace(file)
-    sync_directory(file.parent)
+    fsync(file.parent)
 
 
 _NO_HARD_LINK_ERRNOS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 """Errors from file systems without hard links, such as FAT and directories shared with a virtual machine."""
-
-
-def sync_directory(directory: Path) -> None:
-    """Flush the entries of `directory` to disk. Raises OSError."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 @contextlib.contextmanager

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from cryptography import x509
 
+from kbpg.common.durable import fsync
 from kbpg.common.errors import CredentialsError
-from kbpg.common.local import sync_directory
 from kbpg.credentials import storage
 from kbpg.credentials.certificate_store import CA_FILE, FORMER_CA_FILE, NEW_CA_KEY_FILE, Pki, read_file
 from kbpg.credentials.certificates.issuing import certificate_pem, create_ca_certificate, key_pem, new_key
@@ -82,7 +82,7 @@ def _write(directory: Path, name: str, content: bytes) -> None:
     recipients = storage.recipients(directory.parent, path, directory / CA_KEY_FILE)
     with storage.writing(directory, path):
         storage.write(path, content, recipients if path.suffix == ".key" else ())
-        sync_directory(directory)
+        fsync(directory)
 
 
 def _remove(directory: Path, name: str) -> None:
@@ -90,4 +90,4 @@ def _remove(directory: Path, name: str) -> None:
     with storage.writing(directory, path):
         path.unlink(missing_ok=True)
         storage.encrypted_path(path).unlink(missing_ok=True)
-        sync_directory(directory)
+        fsync(directory)

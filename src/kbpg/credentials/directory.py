@@ -12,8 +12,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from kbpg.common.durable import fsync
 from kbpg.common.errors import EncryptionError, LockHeld, describe_os_error
-from kbpg.common.local import DIRECTORY_MODE, lock_directory, replace_file, sync_directory
+from kbpg.common.local import DIRECTORY_MODE, lock_directory, replace_file
 from kbpg.credentials import age, members, rotation, storage
 from kbpg.credentials.members import Member
 from kbpg.credentials.storage import MEMBERS_FILE, encrypted_path, is_encrypted, plain_path
@@ -81,7 +82,7 @@ class CredentialsDirectory:
             for file, content in contents.items():
                 file.parent.chmod(DIRECTORY_MODE)
                 storage.write(file, content, ())
-                sync_directory(file.parent)
+                fsync(file.parent)
                 encrypted_path(file).unlink()
             (self.path / MEMBERS_FILE).unlink(missing_ok=True)
         return list(contents)

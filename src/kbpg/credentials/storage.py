@@ -12,8 +12,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from kbpg.common.durable import fsync
 from kbpg.common.errors import CredentialsError, EncryptionError, describe_os_error
-from kbpg.common.local import lock_directory, replace_file, sync_directory
+from kbpg.common.local import lock_directory, replace_file
 
 SUFFIX = ".age"
 MEMBERS_FILE = "kbpg-members.txt"
@@ -122,7 +123,7 @@ def write_encrypted(path: Path, content: bytes, keys: Sequence[str]) -> None:
 
     file = encrypted_path(path).resolve()
     replace_file(file, age.encrypt(file, content, keys), mode=FILE_MODE)
-    sync_directory(file.parent)
+    fsync(file.parent)
 
 
 def _encrypt_if_plain(path: Path, keys: Sequence[str]) -> None:
@@ -140,4 +141,4 @@ def rename(source: Path, target: Path) -> None:
         _encrypt_if_plain(source, keys)
         _encrypt_if_plain(target, keys)
     locate(source).replace(locate(target).resolve())
-    sync_directory(source.parent)
+    fsync(source.parent)

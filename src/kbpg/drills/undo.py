@@ -18,8 +18,9 @@ from pathlib import Path
 from psycopg.sql import SQL, Identifier
 
 from kbpg.cluster.workflow import DRILL_STATE_FILE, OpeningSession, UnfinishedWork
+from kbpg.common.durable import fsync
 from kbpg.common.errors import HostError, KbpgError, LockHeld
-from kbpg.common.local import replace_file, sync_directory
+from kbpg.common.local import replace_file
 from kbpg.common.phases import Begins, Phase, Progress, RecordedProgress
 from kbpg.drills import host_faults, stalls
 from kbpg.drills.observer import DrillCluster, reconnecting_host_links
@@ -217,7 +218,7 @@ def write_state_file(state: Path, note: UndoPlan) -> None:
     """Write the state file in the directory `state`. Raises `OSError`."""
     state.mkdir(parents=True, exist_ok=True, mode=0o700)
     replace_file(state / DRILL_STATE_FILE, (json.dumps(asdict(note), indent=2) + "\n").encode(), mode=0o600)
-    sync_directory(state)
+    fsync(state)
 
 
 def drill_progress(ground: DrillCluster, directory: Path) -> RecordedProgress[UndoPlan]:

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from kbpg.common import local
+from kbpg.common.durable import fsync
 from kbpg.common.errors import InventoryError, UsageError, describe_os_error
 from kbpg.inventory import document
 from kbpg.inventory.document import Loc, Node, Yaml11Boolean
@@ -477,4 +478,4 @@ def replace_content_atomically(path: Path, content: bytes) -> None:
     file = Path(os.path.realpath(path))
     status = file.stat()
     local.replace_file(file, content, mode=status.st_mode & 0o7777, owner=(status.st_uid, status.st_gid))
-    local.sync_directory(file.parent)
+    fsync(file.parent)

@@ -29,7 +29,7 @@ from kbpg.services.checkpointer import stop_patroni_container
 from kbpg.services.docker import ContainersFact
 from kbpg.services.layout import PATRONI, PGBACKREST, PGBACKREST_BACKUP, SHUTDOWN_UNIT_DROP_INS, host_paths
 from kbpg.services.machine import DiskFact
-from kbpg.services.patroni import NodeFact
+from kbpg.services.patroni import read_node
 from kbpg.services.volumes import Mounts, MountsFact
 from kbpg.steps.resources.files import ListingFact
 from kbpg.steps.resources.preflight.hardware import IN_MEMORY_FILE_SYSTEMS
@@ -156,7 +156,7 @@ def _move_node(runtime: Runtime, move: Move, locks: HostLocks) -> None:
             copy_data(replace(runtime, heed=heed), move.target, move.size)
     require_not_paused(runtime)
     rollout.before_change(runtime, Impact.RESTART)  # hours may have passed
-    status = runtime.read(NodeFact(runtime.context.inventory.ports.patroni), runtime.place)
+    status = read_node(runtime, runtime.place)
     if status and status.is_primary and not runtime.context.inventory.has_failover:
         restart_primary_in_place(runtime, partial(_cut_over, runtime, move, progress))
     else:

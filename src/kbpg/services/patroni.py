@@ -329,6 +329,11 @@ class ConfigFact(RestFact[Mapping[str, Any]]):
         return body
 
 
+def read_node(runtime: Runtime, host: str) -> NodeStatus | None:
+    """Query this node now. Return None if it does not respond."""
+    return runtime.read(NodeFact(runtime.context.inventory.ports.patroni), host)
+
+
 def read_nodes(runtime: Runtime, hosts: Collection[str]) -> dict[str, NodeStatus]:
     """Query these nodes now, and return those that respond."""
     fact = NodeFact(runtime.context.inventory.ports.patroni)

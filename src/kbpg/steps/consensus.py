@@ -175,8 +175,7 @@ def _unused_store_stage(context: Context) -> Stage:
     for other in (each for each in STORES if each != context.inventory.consensus):
         names += STORES[other].own_containers
         directories += STORE_STAGES[other](context).directories()
-    markers = {name: paths.loaded_config_marker(name) for name in names}
-    unused = RemovedContainers("consensus:unused", markers, tuple(directories))
+    unused = RemovedContainers(context, "consensus:unused", names, tuple(directories))
     return Stage("unused consensus store", tuple(Placed(name, unused) for name in context.db_names))
 
 

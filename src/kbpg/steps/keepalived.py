@@ -132,8 +132,7 @@ class KeepalivedRemoved(RemovedContainers):
 
     def __init__(self, context: Context) -> None:
         paths = host_paths(context)
-        markers = {KEEPALIVED: paths.loaded_config_marker(KEEPALIVED)}
-        super().__init__(f"container:{KEEPALIVED}", markers, (paths.keepalived_dir,))
+        super().__init__(context, f"container:{KEEPALIVED}", [KEEPALIVED], (paths.keepalived_dir,))
 
     def impact(self, change: Change, facts: Facts) -> Impact:
         return Impact.RESTART

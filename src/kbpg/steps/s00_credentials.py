@@ -23,7 +23,7 @@ from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import CA
 from kbpg.services.data_directory import cluster_record_fact
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SPEC, PROXY_CONTAINERS
-from kbpg.services.files import FileFact
+from kbpg.services.installed_certificates import installed_tls_fact
 from kbpg.services.layout import PATRONI, host_paths
 from kbpg.steps import s05_pgvector
 from kbpg.steps.hooks import InstallHooks
@@ -34,12 +34,6 @@ from kbpg.steps.resources.files import DirectoryFact
 
 HOST_CERTIFICATE_FILE = "server.crt"
 """The file name of a host's certificate on that host."""
-
-
-def host_tls_path(context: Context, host: Host, name: str) -> str:
-    """Return the path of a TLS file on a host, next to the configuration of the service that clients connect to."""
-    paths = host_paths(context)
-    return f"{paths.patroni_dir if host.role == 'db' else paths.pgbouncer_dir}/tls/{name}"
 
 
 @dataclass(frozen=True)
@@ -64,7 +58,7 @@ class CaKeyNotLost(Requirement):
 
     def __init__(self, context: Context, host: Host) -> None:
         self._stored = StoredFact.from_context(context)
-        self._there = FileFact(host_tls_path(context, host, certificate_file_name(CA)))
+        self._there = installed_tls_fact(context, host.name, certificate_file_name(CA))
         self.facts = (self._there,)
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:

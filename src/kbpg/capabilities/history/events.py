@@ -62,7 +62,7 @@ def primary_changes(history: History) -> Iterator[Event]:
 def _backups(facts: Facts, backup_state: BackupStateFact, names: list[str]) -> Iterator[Event]:
     for name in names:
         state = facts.get_or_none(backup_state, name)
-        if state is None or state.own_stanza is None:
+        if state is None:
             continue
         for backup in state.own_stanza.backups:
             start = int(backup.started.timestamp())

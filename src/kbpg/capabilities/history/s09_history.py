@@ -142,8 +142,7 @@ def _connected_probe(name: str) -> Probe:
 class CollectorRemoved(RemovedContainers):
     def __init__(self, context: Context) -> None:
         paths = host_paths(context)
-        markers = {QUERY_HISTORY: paths.loaded_config_marker(QUERY_HISTORY)}
-        super().__init__(f"container:{QUERY_HISTORY}", markers, [paths.history_dir])
+        super().__init__(context, f"container:{QUERY_HISTORY}", [QUERY_HISTORY], [paths.history_dir])
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
         return ["remove, including the query history"]

@@ -198,5 +198,4 @@ def _delivery_note(host: str) -> Probe:
 
 def _removal(context: Context) -> RemovedContainers:
     paths = host_paths(context)
-    markers = {LOG_SHIPPER: paths.loaded_config_marker(LOG_SHIPPER)}
-    return RemovedContainers("log shipper", markers, (paths.log_shipper_dir,))
+    return RemovedContainers(context, "log shipper", [LOG_SHIPPER], (paths.log_shipper_dir,))

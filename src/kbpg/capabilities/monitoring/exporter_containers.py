@@ -262,14 +262,12 @@ def exporter_removal(context: Context, host: Host) -> RemovedContainers:
     """Return the resource that removes the exporters and their files, but nothing else in the same directory."""
     paths = host_paths(context)
     names = exporter_containers(context.inventory, host.name).names
-    markers = {name: paths.loaded_config_marker(name) for name in names}
     directories = (paths.textfile_metrics_dir, *map(paths.monitoring_service_dir, names))
-    return RemovedContainers("exporters", markers, directories, parent=paths.monitoring_dir)
+    return RemovedContainers(context, "exporters", names, directories, parent=paths.monitoring_dir)
 
 
 def unused_exporter_removal(context: Context) -> RemovedContainers:
     """Return the resource that removes a proxy's exporters for PgBouncer processes that it no longer has."""
     paths = host_paths(context)
     names = PGBOUNCER_EXPORTERS[context.inventory.pgbouncer.processes :]
-    markers = {name: paths.loaded_config_marker(name) for name in names}
-    return RemovedContainers("unused exporters", markers, map(paths.monitoring_service_dir, names))
+    return RemovedContainers(context, "unused exporters", names, map(paths.monitoring_service_dir, names))

@@ -120,11 +120,7 @@ def metrics_from_diagnosis(
 def _backup_metrics(snapshot: Snapshot) -> Iterator[Metric]:
     seen = backup_state(snapshot, snapshot.primary)
     found = BackupSummary.from_backup_state(seen) if seen else BackupSummary()
-    newest = (
-        {each.repository: each.ended for each in seen.own_stanza.backups if each.usable}
-        if seen and seen.own_stanza
-        else {}
-    )
+    newest = {each.repository: each.ended for each in seen.own_stanza.backups if each.usable} if seen else {}
     yield Metric(
         "kbpg_backup_newest_seconds",
         "End time of the newest usable backup, in the repository where that is oldest.",

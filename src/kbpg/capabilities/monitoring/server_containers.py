@@ -277,8 +277,7 @@ class MonitoringServerRemoved(RemovedContainers):
     def __init__(self, context: Context) -> None:
         paths = host_paths(context)
         names = PROMETHEUS_CONTAINERS.names
-        markers = {name: paths.loaded_config_marker(name) for name in names}
-        super().__init__(f"container:{PROMETHEUS}", markers, map(paths.monitoring_service_dir, names))
+        super().__init__(context, f"container:{PROMETHEUS}", names, map(paths.monitoring_service_dir, names))
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
         """Mention the metrics, because they cannot be recovered."""

@@ -10,7 +10,7 @@ from kbpg.capabilities.sites.state import SiteReport
 from kbpg.cluster.replicas import recovery_state_fact
 from kbpg.common.errors import Refused
 from kbpg.operations.hooks import Recovery
-from kbpg.services.patroni import NodeFact
+from kbpg.services.patroni import read_nodes
 
 
 def require_no_writes(other: SiteCluster, own: SiteCluster) -> None:
@@ -29,10 +29,7 @@ def require_no_writes(other: SiteCluster, own: SiteCluster) -> None:
 
 def require_stopped(other: SiteCluster) -> None:
     """Raise `Refused` if a node there could still become a primary. This site does not wait for another version."""
-    context = other.runtime.context
-    node = NodeFact(context.inventory.ports.patroni)
-    facts = other.runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
-    if running := [name for name in context.db_names if facts.get_or_none(node, name)]:
+    if running := read_nodes(other.runtime, other.runtime.context.db_names):
         raise Refused(
             f"Patroni is running on {', '.join(running)} at site {other.name}, which could still accept writes",
             hint=f"repair that site with {other.command('diagnose')}, or power its db hosts off",

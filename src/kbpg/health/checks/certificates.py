@@ -15,9 +15,9 @@ from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.access_rules import certificate_roles
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import CA, CLIENT
-from kbpg.services.files import FileFact
+from kbpg.services.installed_certificates import installed_tls_fact
 from kbpg.steps.resources.client_certificates import merged_with_proxies
-from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE, host_tls_path
+from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE
 
 if TYPE_CHECKING:
     from cryptography import x509
@@ -54,8 +54,8 @@ def certificate_expiry_times(snapshot: Snapshot) -> dict[str, datetime]:
     """
     found = {CA: _ca_expiry(snapshot), CLIENT: _client_certificate_expiry(snapshot)}
     for host in snapshot.connected_hosts:
-        path = host_tls_path(snapshot.context, host, HOST_CERTIFICATE_FILE)
-        shown = snapshot.facts.get_or_none(FileFact(path), host.name)
+        file = installed_tls_fact(snapshot.context, host.name, HOST_CERTIFICATE_FILE)
+        shown = snapshot.facts.get_or_none(file, host.name)
         found[host.name] = _parse_certificate_expiry(shown.text) if shown and shown.text else None
     return {name: end for name, end in found.items() if end is not None}
 
@@ -64,9 +64,10 @@ def _report_host_certificate_expiry(
     snapshot: Snapshot, host: Host, ends: datetime, now: datetime
 ) -> Observation:
     own = snapshot.inventory.tls.certificates
+    file = installed_tls_fact(snapshot.context, host.name, HOST_CERTIFICATE_FILE)
     return Observation(
         host.name,
-        f"{host_tls_path(snapshot.context, host, HOST_CERTIFICATE_FILE)} {_describe_expiry(ends, now)}",
+        f"{file.path} {_describe_expiry(ends, now)}",
         (f"issued by your own CA: first put a new certificate into {own}",) if own else (),
         "{kbpg} apply-all" if own else "",
         severity=_expiry_severity(snapshot, ends, now),

@@ -6,8 +6,9 @@ import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from kbpg.common.durable import fsync
 from kbpg.common.errors import KbpgError, describe_os_error
-from kbpg.common.local import create_file, sync_directory
+from kbpg.common.local import create_file
 from kbpg.common.secret import Secret
 from kbpg.credentials import storage
 
@@ -26,7 +27,7 @@ class NewFiles:
                 return
             path.parent.mkdir(parents=True, exist_ok=True)
             create_file(path, text.encode())
-            sync_directory(path.absolute().parent.parent)
+            fsync(path.absolute().parent.parent)
         except OSError as error:
             raise KbpgError(f"{path}: cannot be written: {describe_os_error(error)}") from error
         self.written.append(path)

@@ -30,7 +30,7 @@ from kbpg.inventory.document import format_exact_size
 from kbpg.on_host.log_parsing.formats import lines_without_client_text
 from kbpg.services.docker import LABEL_INPUTS, LABEL_SPEC, ContainersFact
 from kbpg.services.files import FileFact
-from kbpg.services.layout import CONTAINER_UID, OWNER
+from kbpg.services.layout import CONTAINER_UID, OWNER, host_paths
 from kbpg.services.machine import UNLIMITED, System, SystemFact, read_system_info
 from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.services.startup_log import startup_error
@@ -491,15 +491,19 @@ class BackgroundContainer(Container):
 class RemovedContainers(Resource):
     """Removes these containers and their files if they were ever installed.
 
-    `markers` maps each container's name to its marker's path. `directories` are removed recursively, and `parent`
-    too if that leaves it empty.
+    `directories` are removed recursively, and `parent` too if that leaves it empty.
     """
 
     def __init__(
-        self, id_: str, markers: Mapping[str, str], directories: Iterable[str], parent: str | None = None
+        self,
+        context: Context,
+        id_: str,
+        names: Iterable[str],
+        directories: Iterable[str],
+        parent: str | None = None,
     ) -> None:
         self.id = id_
-        self._markers = {name: FileFact(path) for name, path in markers.items()}
+        self._markers = {name: FileFact(host_paths(context).loaded_config_marker(name)) for name in names}
         self._directories = tuple(directories)
         self._parent = parent
         self.facts = tuple(self._markers.values())

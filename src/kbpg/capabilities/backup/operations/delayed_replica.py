@@ -15,7 +15,7 @@ from kbpg.inventory.model import Inventory
 from kbpg.operations.attach import superuser_psql_command
 from kbpg.services.checkpointer import NO_DEADLINE, CheckpointerWatch
 from kbpg.services.layout import PATRONI
-from kbpg.services.patroni import NodeFact
+from kbpg.services.patroni import read_node
 
 MARKER = "/run/postgresql/paused-for-restore"
 """The LSN at which a restore has paused replay. Any other pause is the user's own."""
@@ -50,7 +50,7 @@ def _create_restartpoint(runtime: Runtime, name: str) -> None:
 
 def pause_replay(runtime: Runtime, name: str) -> None:
     """Raises `Refused`, `HostError`."""
-    status = runtime.read(NodeFact(runtime.context.inventory.ports.patroni), name)
+    status = read_node(runtime, name)
     if not (status and status.is_running and status.progress.apply_delay):
         raise Refused(
             f"{name} is not running as a delayed replica",
@@ -67,7 +67,7 @@ def resume_replay(runtime: Runtime) -> None:
     """End the pauses that restores began, and report any that remain."""
 
     def is_paused(name: str) -> bool:
-        status = runtime.read(NodeFact(runtime.context.inventory.ports.patroni), name)
+        status = read_node(runtime, name)
         return bool(status and status.replay_paused)
 
     for name in filter(is_paused, runtime.context.topology.delayed):

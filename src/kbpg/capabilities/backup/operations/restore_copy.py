@@ -66,7 +66,7 @@ from kbpg.operations.reinit import start_container
 from kbpg.services.agent_client import AgentFailed
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PGBACKREST
-from kbpg.services.patroni import NodeFact
+from kbpg.services.patroni import NodeFact, read_node
 from kbpg.services.sql_facts import RowsFact
 
 ELECTION_TIMEOUT = 60.0
@@ -243,10 +243,9 @@ def _plan_and_reserve_host(
 
 def _await_wal_for_delayed_replica(runtime: Runtime, replica: str, primary: str, now: LatestCommit) -> bool:
     """Return whether it has received the commit `now`. If not, give that commit time to reach the archive."""
-    node = NodeFact(runtime.context.inventory.ports.patroni)
     stall = StallTimer(DELAYED_WAL_TIMEOUT)
     for _ in runtime.poll(each=[replica], over=stall.expired):
-        status = runtime.read(node, replica)
+        status = read_node(runtime, replica)
         if not (status and status.receiving):
             break
         if status.received_lsn >= now.switched:

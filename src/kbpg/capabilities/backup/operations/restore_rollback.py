@@ -33,7 +33,7 @@ from kbpg.engine.transport.host import BackgroundProcess
 from kbpg.on_host.backup.messages import HoldsLeaderLock, ReinstateOldData, RevertSwap
 from kbpg.operations import patroni_pause
 from kbpg.services.layout import host_paths
-from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact
+from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact, read_node
 
 HEARTBEAT_TIMEOUT = 5
 """Seconds without a heartbeat from kbpg before the guard acts."""
@@ -116,8 +116,7 @@ def _put_back_old_primary_data(runtime: Runtime, change: Cutover) -> None:
     aside = f"test -e {paths.data_mount}/pgdata.before-{change.stamp} && test ! -e {paths.pgdata}/global/pg_control"
     if leaving is None or not leaving.run(["sh", "-c", aside], check=False).ok:
         return
-    node = NodeFact(runtime.context.inventory.ports.patroni)
-    found = runtime.read(node, change.leaving)
+    found = read_node(runtime, change.leaving)
     if found and found.paused:
         call_agent(leaving, ReinstateOldData(change.stamp))
     else:  # Patroni may be cloning, and removes the data directory if that fails

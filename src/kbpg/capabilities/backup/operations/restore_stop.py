@@ -12,7 +12,7 @@ from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Writer
 from kbpg.services.checkpointer import stop_patroni_container
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
-from kbpg.services.patroni import NodeFact
+from kbpg.services.patroni import read_node
 
 # After a power loss postmaster.pid is stale, and its pid may now belong to a Patroni thread
 POSTGRES_RUNNING_TEST = (
@@ -39,12 +39,11 @@ def stop_replica(runtime: Runtime, name: str) -> None:
     (`Ha.follow`). So the shutdown is immediate, and counts only once Patroni reports `stopped`.
     """
     host = runtime.hosts[name]
-    node = NodeFact(runtime.context.inventory.ports.patroni)
     for _ in runtime.poll(PATRONI_STOP_TIMEOUT, each=[name]):
         stop_postgres(host, "immediate")
         with suppress(HostError):
             wake_patroni(runtime.context, host)
-        if (status := runtime.read(node, name)) and status.state == "stopped":
+        if (status := read_node(runtime, name)) and status.state == "stopped":
             return
     raise HostError(name, "PostgreSQL did not stop", hint=f"kbpg logs --host {name} patroni")
 

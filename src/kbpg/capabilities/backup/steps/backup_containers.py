@@ -127,8 +127,9 @@ def _reload_repository_server(server: str, runtime: Runtime) -> None:
 def combined_server_removal(context: Context) -> Resource:
     """Return the resource that removes a combined host's repository server. The backups are kept."""
     paths = host_paths(context)
-    markers = {PGBACKREST_SERVER: paths.loaded_config_marker(PGBACKREST_SERVER)}
-    return RemovedContainers(f"container:{PGBACKREST_SERVER}", markers, (paths.backup_server_dir,))
+    return RemovedContainers(
+        context, f"container:{PGBACKREST_SERVER}", [PGBACKREST_SERVER], (paths.backup_server_dir,)
+    )
 
 
 def agent_container_spec(context: Context, name: str, configuration: Sequence[str]) -> ContainerSpec:
@@ -205,8 +206,7 @@ def agent_resources(context: Context, host: Host) -> list[Resource]:
 
 
 def _backup_container_removal(context: Context) -> Resource:
-    marker = host_paths(context).loaded_config_marker(PGBACKREST_BACKUP)
-    return RemovedContainers(f"container:{PGBACKREST_BACKUP}", {PGBACKREST_BACKUP: marker}, ())
+    return RemovedContainers(context, f"container:{PGBACKREST_BACKUP}", [PGBACKREST_BACKUP], ())
 
 
 def _backup_file_resource(directory: str, name: str, content: bytes) -> File:

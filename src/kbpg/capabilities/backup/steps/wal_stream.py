@@ -71,9 +71,11 @@ def stages(context: Context) -> Sequence[Stage]:
 def _receiver_removal(context: Context) -> RemovedContainers:
     """Return the resource that removes the WAL receiver, and the WAL that it has received, from a proxy."""
     paths = host_paths(context)
-    markers = {WAL_STREAM: paths.loaded_config_marker(WAL_STREAM)}
     return RemovedContainers(
-        "stream of WAL", markers, (wal_stream.received_wal_path(context), paths.wal_receiver_dir)
+        context,
+        "stream of WAL",
+        [WAL_STREAM],
+        (wal_stream.received_wal_path(context), paths.wal_receiver_dir),
     )
 
 

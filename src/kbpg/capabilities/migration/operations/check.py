@@ -50,13 +50,7 @@ def read_disk_space(runtime: Runtime) -> dict[str, tuple[int, int]]:
     names = runtime.context.db_names
     fact = RoomFact(paths.data_mount, paths.pgdata)
     facts = runtime.refresh_facts(dict.fromkeys(names, (fact,)))
-    found = {}
-    for name in names:
-        try:
-            found[name] = facts.get(fact, name)
-        except NotKnown as error:
-            raise HostError(name, error.reason) from error
-    return found
+    return {name: facts.require(fact, name) for name in names}
 
 
 def disk_obstacles(needed: Mapping[str, int], free: Mapping[str, int]) -> Iterator[Obstacle]:
