@@ -25,8 +25,8 @@ from kbpg.services.consensus import consensus_store, member_status_fact
 from kbpg.services.damaged_pages import LoggedPagesFact
 from kbpg.services.divergence import BranchFact
 from kbpg.services.docker import PROXY_CONTAINERS, ContainerProbe, ContainersFact, ImagesFact, main_containers
-from kbpg.services.files import FileFact
 from kbpg.services.haproxy import HaproxyFact
+from kbpg.services.installed_certificates import installed_tls_fact
 from kbpg.services.invalid_indexes import INVALID_INDEXES_QUERY
 from kbpg.services.layout import (
     DATA_COPIER,
@@ -55,7 +55,7 @@ from kbpg.steps.resources.databases import VECTOR_DISTANCE_QUERY, extensions_fac
 from kbpg.steps.resources.live_restore import DaemonFileFact
 from kbpg.steps.resources.probe import Probe
 from kbpg.steps.resources.versions import versions_fact
-from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE, host_tls_path
+from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE
 
 LOG_LINES = 250
 """Lines to read from each container's log. Patroni prints about 75 per attempt to start a damaged PostgreSQL, and
@@ -433,7 +433,7 @@ def build_diagnosis_queries(context: Context, items: StepResources) -> FactsByHo
         for name, fact in item.resource.required_facts(item.place, context):
             found.setdefault(name, []).append(fact)
     for host in context.inventory.hosts:
-        found.setdefault(host.name, []).append(FileFact(host_tls_path(context, host, HOST_CERTIFICATE_FILE)))
+        found.setdefault(host.name, []).append(installed_tls_fact(context, host.name, HOST_CERTIFICATE_FILE))
     for name in context.db_names:
         found[name] += [
             fact for hooks in context.capabilities.hooks(StatusHooks) for fact in hooks.facts(context)

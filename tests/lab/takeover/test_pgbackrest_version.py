@@ -29,7 +29,8 @@ def versions(cluster):
 
 def interrupt_after_the_repository_server(cluster):
     changes = [each for each in cluster.json("plan", code=3)["changes"] if each["step"].startswith("07")]
-    fixes = 1 + [each["place"] for each in changes].index(REPOSITORY_HOST)
+    resources = [(each["place"], each["resource"]) for each in changes]
+    fixes = 1 + resources.index((REPOSITORY_HOST, "container:pgbackrest"))
     cluster.interrupt(f"apply.fix:{fixes + 1}", "step", "07")
 
 
