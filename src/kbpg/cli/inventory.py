@@ -43,7 +43,7 @@ def check(ctx: typer.Context) -> None:
 @declares(NO_SESSION)
 def schema() -> None:
     """Print the JSON Schema of the inventory, for editors."""
-    from kbpg.inventory.reference import json_schema
+    from kbpg.inventory.schema import json_schema
 
     typer.echo(json.dumps(json_schema(), indent=2, ensure_ascii=False))
 

@@ -13,7 +13,7 @@ from kbpg.capabilities.monitoring.metrics import metrics_from_diagnosis
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.compat.command_line import to_current_spelling
 from kbpg.health.diagnose import all_checks, run_checks
-from kbpg.inventory.reference import json_schema
+from kbpg.inventory.schema import json_schema
 
 WITH_ALL_ALERTS = """
 consensus: etcd

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 import typer
 import yaml
+from script.command_restrictions import TABLES, render_markdown
 from tests.fakes.command_line import declared_needs
 from tests.unit.cli.conftest import INVENTORY
 from tests.unit.cli.test_outdated_files import hosts  # noqa: F401 (fixture)
@@ -17,7 +18,6 @@ from kbpg.capabilities.sites.state import SiteReport
 from kbpg.cli.app import build_root_command
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group, command_with_subcommands
-from kbpg.cli.reference import TABLES, render_markdown
 from kbpg.cli.session import UserInteraction, open_session
 from kbpg.common.errors import Refused
 from kbpg.engine.capability import Capabilities, Capability, CommandEntry

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import typer
+from script.inventory_reference import render_reference
 from typer.testing import CliRunner
 
 from kbpg.cli import inventory as command
@@ -16,7 +17,7 @@ from kbpg.inventory import document
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.load import load, parse
 from kbpg.inventory.model import Inventory
-from kbpg.inventory.reference import json_schema, render_reference
+from kbpg.inventory.schema import json_schema
 from kbpg.inventory.types import Section, section_model_of
 
 ROOT = Path(__file__).parents[3]
@@ -97,7 +98,7 @@ def test_every_key_is_in_the_shipped_inventory() -> None:
 
 def test_the_reference_is_current() -> None:
     assert (ROOT / "docs/inventory.md").read_text(encoding="utf-8") == render_reference(), (
-        "python -m kbpg.inventory.reference > docs/inventory.md"
+        "python script/inventory_reference.py > docs/inventory.md"
     )
 
 

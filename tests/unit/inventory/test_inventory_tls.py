@@ -9,7 +9,7 @@ from tests.fakes.small_cluster import HOSTS
 
 from kbpg.common.errors import InventoryError
 from kbpg.inventory.load import parse
-from kbpg.inventory.reference import json_schema
+from kbpg.inventory.schema import json_schema
 from kbpg.inventory.services import DEFAULT_MODE
 
 

@@ -11,7 +11,7 @@ from kbpg.capabilities.backup.services.pgbackrest import AGENT_SETTINGS_FILE, re
 from kbpg.capabilities.monitoring.prometheus import render_prometheus_files
 from kbpg.common.errors import InventoryError
 from kbpg.inventory.load import parse
-from kbpg.inventory.reference import json_schema
+from kbpg.inventory.schema import json_schema
 
 OLD, NEW = "prove_every", "restore_test_every"
 INTERVALS = [("0", 0), ("3600", 3600), ("3d", 3 * 86400)]

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import pytest
+from script.inventory_reference import preset_inventory, render_presets_section
 
 from kbpg.common.errors import InventoryError
 from kbpg.engine.transport.trust import TlsState
 from kbpg.inventory.load import parse
 from kbpg.inventory.model import PRESETS, Inventory
 from kbpg.inventory.prediction import predict_recovery_times
-from kbpg.inventory.reference import preset_inventory, render_presets_section
 from kbpg.inventory.types import section_model_of
 from kbpg.services import patroni
 from kbpg.services.templates import render

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 
-from kbpg.capabilities.monitoring.dashboards import GRID_COLUMNS, dashboards_directory, render_dashboards
+from script.dashboards import GRID_COLUMNS, dashboards_directory, render_dashboards
 
 
 def test_the_files_are_current() -> None:
     made = {file.name: file.read_text(encoding="utf-8") for file in dashboards_directory().iterdir()}
-    assert made == render_dashboards(), "python -m kbpg.capabilities.monitoring.dashboards"
+    assert made == render_dashboards(), "python script/dashboards.py"
 
 
 def test_panels_do_not_overlap_or_leave_the_grid() -> None:

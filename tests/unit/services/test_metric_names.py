@@ -7,10 +7,10 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from script.dashboards import render_dashboards
 from tests.fakes.health_scenario import Scenario
 
 from kbpg.capabilities.monitoring.alerts import alert_rules
-from kbpg.capabilities.monitoring.dashboards import render_dashboards
 from kbpg.capabilities.monitoring.metrics import metrics_from_diagnosis
 from kbpg.health.diagnose import run_checks
 

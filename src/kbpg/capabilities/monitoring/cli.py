@@ -18,7 +18,7 @@ from typing import Annotated, Any
 
 import typer
 
-from kbpg.capabilities.monitoring import dashboards, prometheus
+from kbpg.capabilities.monitoring import prometheus
 from kbpg.capabilities.monitoring.alert_test import AlertTestResult, send_test_alert
 from kbpg.capabilities.monitoring.metrics import metrics_from_diagnosis, render_metrics
 from kbpg.cli.console import Console, Line, Style, print_stderr
@@ -55,6 +55,7 @@ from kbpg.inventory.model import Inventory
 from kbpg.inventory.monitoring import Monitoring
 from kbpg.inventory.types import CA
 from kbpg.services.layout import host_paths
+from kbpg.services.templates import templates_directory
 
 app = command_group("Export health checks as metrics, test alerts, and write Prometheus and Grafana files.")
 ALERT_TEST_NEEDS = Needs(Access.DIAGNOSE, secrets=frozenset())
@@ -338,7 +339,7 @@ def write_monitoring_config(options: Options, directory: Path) -> None:
         **prometheus.render_prometheus_files(context),
         **{
             f"{DASHBOARD_DIRECTORY}/{file.name}": file.read_bytes()
-            for file in sorted(dashboards.dashboards_directory().glob("*.json"))
+            for file in sorted(dashboards_directory().glob("*.json"))
         },
     }
     there = {name: _read_file_if_exists(directory / name) for name in files}
@@ -398,3 +399,8 @@ def _format_next_steps(
         Line("next steps", Style.TITLE),
         *(Line(f"  {step}") for step in steps),
     ]
+
+
+def dashboards_directory() -> Path:
+    """script/dashboards.py generates its files."""
+    return templates_directory() / "monitoring" / "dashboards"

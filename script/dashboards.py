@@ -1,4 +1,4 @@
-"""Generate the Grafana dashboards from templates/monitoring/panels.yaml. Run this module with `python -m`."""
+"""Generate the Grafana dashboards from templates/monitoring/panels.yaml."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from kbpg.services.templates import templates_directory
+from kbpg.capabilities.monitoring.cli import dashboards_directory
 
 CLUSTER_MATCHER = 'cluster="$cluster"'
 HOST_MATCHER = f'{CLUSTER_MATCHER}, host=~"$host"'
@@ -34,8 +34,6 @@ FINDING_COLUMNS = ("severity", "on", "title", "remedy")
 Json = dict[str, Any]
 
 
-def dashboards_directory() -> Path:
-    return templates_directory() / "monitoring" / "dashboards"
 
 
 def render_dashboards() -> dict[str, str]:
