@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 from string import Template
 from typing import Any
 
@@ -32,8 +31,6 @@ FINDING_COLUMNS = ("severity", "on", "title", "remedy")
 """Columns of the findings table."""
 
 Json = dict[str, Any]
-
-
 
 
 def render_dashboards() -> dict[str, str]:

@@ -6,7 +6,6 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
 
-from kbpg.compat.inventory_keys import KEY_ALIASES
 from kbpg.inventory.document import format_exact_size
 from kbpg.inventory.model import DEFAULT_PRESET, PRESETS, Inventory
 from kbpg.inventory.prediction import predict_recovery_times
@@ -256,5 +255,3 @@ def _format_range(field: FieldInfo) -> str:
 
 if __name__ == "__main__":
     sys.stdout.write(render_reference())
-
-

@@ -14,13 +14,13 @@ from tests.fakes.certificates import placeholders
 from tests.fakes.fake_docker import listed
 from tests.fakes.probe_results import passed_probes
 
-from kbpg.capabilities.backup.health.queries import RepositorySpaceFact
 from kbpg.capabilities.backup.resources.repository import StanzasFact
 from kbpg.capabilities.backup.resources.repository_order import Uploads, UploadsFact
 from kbpg.capabilities.backup.resources.version import BackupServiceVersionFact, NodeVersionFact
 from kbpg.capabilities.backup.services.archiver import Archiver, ArchiverFact
 from kbpg.capabilities.backup.services.backup_state import BackupState, BackupStateFact
 from kbpg.capabilities.backup.services.pgbackrest import SeenBackup, Stanza, repository_config_digest
+from kbpg.capabilities.backup.services.repository_space import RepositorySpaceFact
 from kbpg.capabilities.backup.services.wal_stream import DataLossWindow, SafeFact
 from kbpg.capabilities.cdc.slots import NodeSlots, SlotsFact
 from kbpg.capabilities.history.collector import CollectorStatusFact

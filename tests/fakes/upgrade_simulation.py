@@ -10,6 +10,7 @@ from tests.fakes.simulation import OK, Simulation, node_status, resume_at_once
 from tests.fakes.small_cluster import PROXIES
 
 from kbpg.capabilities.migration.cli import sites
+from kbpg.capabilities.migration.health import promises
 from kbpg.capabilities.migration.operations import check, cutover, nodes, settings, upgrade
 from kbpg.capabilities.migration.services import agent
 from kbpg.capabilities.migration.services.state import read_state_files, serving_context
@@ -43,7 +44,8 @@ class UpgradeSimulation(Simulation):
         for host in self.hosts.values():
             host.start_background = partial(self.start_background, host.name)
         monkeypatch.setattr(cutover, "pause_clients", self.pause_clients)
-        self.simulate(check, upgrade_obstacles=lambda *_, **__: [], find_failures=lambda *_: [])
+        self.simulate(promises, find_failures=lambda *_: [])
+        self.simulate(check, upgrade_obstacles=lambda *_, **__: [])
         self.simulate(
             agent,
             call_agent=self.agent,

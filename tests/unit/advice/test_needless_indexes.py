@@ -15,7 +15,8 @@ from tests.unit.advice.servers import SERVER_OPTIONS, advise, cluster_of
 from kbpg.capabilities.advice.health.invalid_indexes import find_invalid_indexes
 from kbpg.capabilities.advice.health.needless_indexes import find_needless_indexes
 from kbpg.capabilities.advice.health.observers import Observers
-from kbpg.capabilities.advice.health.survey import list_sources, survey
+from kbpg.capabilities.advice.health.sources import list_sources
+from kbpg.capabilities.advice.health.survey import survey
 from kbpg.capabilities.advice.services.index_usage import FileAges, NodeUsage, read_usage
 
 pytestmark = pytest.mark.external

@@ -12,9 +12,10 @@ from tests.fakes.small_cluster import context
 from tests.unit.health.test_status_answers import POOLER, QueryBatch
 
 from kbpg.capabilities.backup.health.promises import verifications
-from kbpg.capabilities.backup.health.queries import RepositorySpaceFact, repository_space_queries
+from kbpg.capabilities.backup.health.queries import repository_space_queries
 from kbpg.capabilities.backup.services.archiver import Archiver, ArchiverFact
 from kbpg.capabilities.backup.services.backup_state import ArchiveState, BackupStateFact
+from kbpg.capabilities.backup.services.repository_space import RepositorySpaceFact
 from kbpg.capabilities.backup.services.wal_stream import DataLossWindow, SafeFact
 from kbpg.cli.report.status import render_html
 from kbpg.cli.status_screen import format_status_screen, status_to_json

@@ -11,8 +11,9 @@ import typer
 from kbpg.capabilities.advice.cli_recall import recall
 from kbpg.capabilities.advice.health.nodes import locate_cluster
 from kbpg.capabilities.advice.health.observers import locate_observers
+from kbpg.capabilities.advice.health.sources import list_sources
 from kbpg.capabilities.advice.health.statements import DEFAULT_RANGE, read_recorded_workload
-from kbpg.capabilities.advice.health.survey import list_sources, survey
+from kbpg.capabilities.advice.health.survey import survey
 from kbpg.capabilities.advice.output import format_report, report_to_json
 from kbpg.cli.all_sites import Target, connect_site
 from kbpg.cli.console import Console

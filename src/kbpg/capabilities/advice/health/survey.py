@@ -6,21 +6,12 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
 
 import psycopg
 
-from kbpg.capabilities.advice.health.autovacuum import find_vacuum_backlogs
-from kbpg.capabilities.advice.health.bloat import find_bloat
-from kbpg.capabilities.advice.health.invalid_indexes import find_invalid_indexes
-from kbpg.capabilities.advice.health.missing_indexes import find_missing_indexes
 from kbpg.capabilities.advice.health.model import Connection, Database, Item, Note, Report, Source
-from kbpg.capabilities.advice.health.needless_indexes import find_needless_indexes
-from kbpg.capabilities.advice.health.observers import Observers
 from kbpg.capabilities.advice.health.skipped import SkippedStatements
 from kbpg.capabilities.advice.health.statements import read_statements
-from kbpg.capabilities.advice.health.vector_memory import find_oversized_indexes
-from kbpg.capabilities.advice.health.vector_searches import find_unindexed_searches
 from kbpg.capabilities.advice.services.planner import Planner
 from kbpg.capabilities.advice.services.plans import PlannedStatement
 from kbpg.capabilities.advice.services.scratch import ScratchTransaction
@@ -209,18 +200,3 @@ def _configure(connection: Connection, settings: dict[str, str]) -> None:
 
 def _reason(error: Exception) -> str:
     return error.reason if isinstance(error, HostError) else short_error_message(error)
-
-
-def list_sources(observers: Observers, unused_for: float) -> list[Source]:
-    return [
-        Source("missing indexes", find_missing_indexes),
-        Source("invalid indexes", find_invalid_indexes, needs_primary=True),
-        Source("vector searches", find_unindexed_searches),
-        Source("the size of vector indexes", find_oversized_indexes),
-        Source(
-            "unused and duplicate indexes",
-            partial(find_needless_indexes, observers=observers, unused_for=unused_for),
-        ),
-        Source("autovacuum", find_vacuum_backlogs, needs_primary=True),
-        Source("bloat", find_bloat, needs_primary=True),
-    ]

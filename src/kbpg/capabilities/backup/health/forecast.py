@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from kbpg.capabilities.backup.health.queries import RepositorySpaceFact
 from kbpg.capabilities.backup.services.backup_state import BackupStateFact
+from kbpg.capabilities.backup.services.repository_space import RepositorySpaceFact
 from kbpg.common.meter import format_bytes
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost

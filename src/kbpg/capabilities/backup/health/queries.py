@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import shlex
-from dataclasses import dataclass
-
 from kbpg.capabilities.backup.health.status import agent_state
 from kbpg.capabilities.backup.services.backup_state import BackupState
+from kbpg.capabilities.backup.services.repository_space import RepositorySpaceFact
 from kbpg.engine.context import Context
-from kbpg.engine.facts import NotKnown, ShellFact
-from kbpg.engine.transport.host import Output
 from kbpg.health.snapshot import Snapshot
 from kbpg.services.layout import repository_path
 
@@ -28,21 +24,3 @@ def repository_space_queries(context: Context, host: str) -> dict[int, Repositor
         elif each.type == "directory" and each.path and host in context.db_names:
             found[number] = RepositorySpaceFact(each.path)
     return found
-
-
-@dataclass(frozen=True)
-class RepositorySpaceFact(ShellFact[int]):
-    """The free bytes on the file system of a backup repository."""
-
-    path: str
-
-    @property
-    def script(self) -> str:
-        """The timeout keeps an unresponsive NFS server from blocking the other queries."""
-        return f"timeout -s KILL 2 stat -f -c '%a %S' -- {shlex.quote(self.path)}"
-
-    def parse(self, output: Output) -> int:
-        if not output.ok:
-            raise NotKnown(f"{self.path}: {output.stderr.strip() or 'timed out'}")
-        blocks, size = output.stdout.split()
-        return int(blocks) * int(size)

@@ -12,6 +12,7 @@ import typer
 from kbpg.capabilities.migration.cli.checksums import SkipChecksums, skipped_checksums_warning
 from kbpg.capabilities.migration.cli.obstacles import report_check, require_no_obstacles
 from kbpg.capabilities.migration.cli.sites import UpgradeSites, open_upgrade_sites
+from kbpg.capabilities.migration.health import promises
 from kbpg.capabilities.migration.operations import check, cutover, nodes, upgrade
 from kbpg.capabilities.migration.operations import standby as standby_site
 from kbpg.capabilities.migration.operations.cutover import Waits
@@ -225,7 +226,7 @@ def _find_obstacles(sites: UpgradeSites, state: Upgrade) -> tuple[str, list[Obst
     nodes.install_image(new, [first])
     return first, [
         *(check.standby_obstacles(sites.standby.runtime) if sites.standby else ()),
-        *check.promise_obstacles(runtime),
+        *promises.promise_obstacles(runtime),
         *check.upgrade_obstacles(runtime, new, runtime.hosts[first], in_place=state.in_place),
         *check.protection_notes(runtime.context.inventory, state),
     ]
@@ -293,7 +294,7 @@ def _run_upgrade(
         if state.serving != to and not prepare:
             _require_standby(sites)
             notes = check.protection_notes(inventory, state)
-            require_no_obstacles(console, [*check.promise_obstacles(sides.serving), *notes])
+            require_no_obstacles(console, [*promises.promise_obstacles(sides.serving), *notes])
             console.log([_single_copy_warning(to, state.new.hosts[0])] * (len(state.new.hosts) == 1))
             require_confirmation(options, console, f"cut over to PostgreSQL {to}?")
             console.show_spinner("upgrade")

@@ -4,17 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from kbpg.capabilities.backup.health.promises import verifications
 from kbpg.capabilities.backup.operations.restore_undo import list_pre_restore_data
-from kbpg.capabilities.backup.services.backup_state import BackupStateFact
 from kbpg.capabilities.backup.services.restore_state import pending_restore
 from kbpg.capabilities.migration.services.agent import call_agent, local_server
 from kbpg.capabilities.migration.services.protection import describe_assumption, describe_gaps
 from kbpg.capabilities.migration.services.state import Upgrade, read_import
-from kbpg.cluster.assessment.host_promises import list_services
-from kbpg.cluster.assessment.promises import Outcome, Verification
-from kbpg.cluster.assessment.verifications import describe_failure
-from kbpg.cluster.disruption import find_failures
 from kbpg.cluster.replicas import RoomFact, disk_space_for_clone, find_primary, list_switchover_candidates
 from kbpg.common.errors import HostError, Refused
 from kbpg.common.local import format_kbpg_command
@@ -184,26 +178,3 @@ def upgrade_obstacles(runtime: Runtime, new: Runtime, builder: Writer, *, in_pla
     )
     found += call_agent(runtime.hosts[primary], request)
     return sorted(found, key=lambda each: not each.blocking)
-
-
-def _verify_backups(runtime: Runtime) -> list[Verification]:
-    inventory = runtime.context.inventory
-    if inventory.backup is None:
-        return []
-    primary = find_primary(runtime)
-    state = runtime.read(BackupStateFact(inventory.cluster.base_dir), primary)
-    return list(verifications(primary, len(inventory.backup.repositories), state))
-
-
-def promise_obstacles(runtime: Runtime) -> Iterator[Obstacle]:
-    """An upgrade restarts and clones nodes, and leaves the data on fewer hosts for a time."""
-    backups = _verify_backups(runtime)
-    for unknown in (each for each in backups if each.outcome is Outcome.UNKNOWN):
-        runtime.say(f"not verified: {unknown.subject} on {unknown.host}: {unknown.detail}")
-    failures = find_failures(runtime, list_services(runtime.context))
-    failures += [each for each in backups if each.outcome is Outcome.FAILED]
-    if failures:
-        details = [str(describe_failure(each)) for each in failures]
-        yield Obstacle(
-            "promises", "the cluster would not recover from a failure", "run kbpg diagnose", details
-        )
