@@ -99,9 +99,14 @@ def test_a_copy_is_placed_only_on_disks_that_were_measured(unmeasured) -> None:
 
 
 @pytest.mark.parametrize("failing", ["db-1", "db-2"])
-def test_a_failed_disk_query_does_not_decide_about_a_placeholder(unmeasured, failing) -> None:
-    with pytest.raises(HostError, match=f"{failing}: could not measure the disk space"):
-        restore_placement.add_placeholder_if_disk_full(unmeasured(failing), "db-1", "db-2")
+def test_the_old_primary_does_not_clone_after_a_failed_disk_query(unmeasured, failing, monkeypatch) -> None:
+    held = set()
+    monkeypatch.setattr(
+        restore_placement, "run_agent_with_patroni_stopped", lambda _, host, __: held.add(host)
+    )
+    monkeypatch.setattr(restore_placement, "has_placeholder", lambda _, host: host in held)
+    assert not restore_placement.add_placeholder_if_disk_full(unmeasured(), "db-1", "db-2")
+    assert restore_placement.add_placeholder_if_disk_full(unmeasured(failing), "db-1", "db-2")
 
 
 def test_a_broken_disk_does_not_prevent_a_restore_without_a_primary(unmeasured, monkeypatch) -> None:

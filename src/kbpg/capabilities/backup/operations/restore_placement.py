@@ -147,12 +147,13 @@ def replace_data_with_placeholder(runtime: Runtime, host: str) -> None:
 
 
 def add_placeholder_if_disk_full(runtime: Runtime, host: str, like: str) -> bool:
-    """Add a placeholder on `host`, whose data was set aside, if it has no space for a clone of `like`.
+    """Add a placeholder on `host`, whose data was set aside, unless a clone of `like` is known to fit.
 
     Return whether it has a placeholder. Raises `HostError`.
     """
-    rooms = read_disk_space_by_host(runtime, [host, like])
-    if rooms[host].data + rooms[host].free < disk_space_for_clone(rooms[like].data):
+    rooms = read_disk_space_by_host(runtime, [host, like], optional=[host, like])
+    is_measured = host in rooms and like in rooms
+    if not is_measured or rooms[host].data + rooms[host].free < disk_space_for_clone(rooms[like].data):
         run_agent_with_patroni_stopped(runtime, host, AddPlaceholder())
     return has_placeholder(runtime, host)
 
