@@ -102,7 +102,11 @@ FAULTS = {
     "read-only primary": (change("db-1", "postgres", read_only=True), "no-leader", NONE),
     "two leaders": (change("db-3", "node", role="primary"), "two-leaders", BOTH),
     "promoted by hand": (change("db-3", "postgres", read_only=False), "two-leaders", BOTH),
-    "stale view": (answer("db-3", "cluster", ()), "leader-disagreement", NONE),
+    "stale view": (
+        lambda scenario: scenario.say("db-3", scenario.members_fact, ()),
+        "leader-disagreement",
+        NONE,
+    ),
     "maintenance mode": (change("db-1", "node", paused=True), "patroni-paused", NONE),
     "no quorum": (no_quorum, "raft-no-quorum", BOTH),
     "isolated member": (change("db-3", "member", has_quorum=False), "raft-isolated", OTHER),

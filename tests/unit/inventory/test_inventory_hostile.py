@@ -116,5 +116,7 @@ def test_large_or_deep_files_take_bounded_work(data: bytes) -> None:
     with cProfile.Profile(builtins=False, subcalls=False) as profile:
         result = outcome(data)
     assert isinstance(result, InventoryError)
-    assert sum(entry.callcount for entry in profile.getstats()) < 250 * MAX_NODES
+    # Python 3.14 lists built-in functions all the same, by name
+    functions = [entry for entry in profile.getstats() if not isinstance(entry.code, str)]
+    assert sum(entry.callcount for entry in functions) < 250 * MAX_NODES
     assert sum(map(len, result.problems)) < 100_000
