@@ -18,10 +18,10 @@ Endpoint = tuple[str, int]
 PortState = Literal["open", "refused", "timeout"]
 
 
-def is_listening(asking: Reader, address: str, port: int, timeout: float = 3.0) -> bool:
-    """Return whether the host `asking` can connect to that port."""
+def is_listening(host: Reader, address: str, port: int, timeout: float = 3.0) -> bool:
+    """Return whether `host` can connect to that port."""
     try:
-        asking.open_tcp(port, address=address, timeout=timeout).close()
+        host.open_tcp(port, address=address, timeout=timeout).close()
     except (ConnectionError, TimeoutError):
         return False
     return True

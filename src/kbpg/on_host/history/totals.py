@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import sqlite3
+from collections.abc import Sequence
 from dataclasses import replace
 
 from kbpg.on_host.history.messages import Contents, PrimarySighting, Selection
+from kbpg.on_host.history.minute import Counters
 from kbpg.on_host.history.model import (
     Blocker,
     BlockerShare,
@@ -121,7 +123,7 @@ class Totals:
 
     def statements(self) -> list[StatementTotal]:
         return [
-            StatementTotal(node, self._statement(statement), _usage(*counters))
+            StatementTotal(node, self._statement(statement), _usage(counters))
             for node in sorted({period.node for period in self._periods})
             for statement, *counters in self._connection.execute(_STATEMENTS, [node, MAX_ROWS])
         ]
@@ -130,7 +132,7 @@ class Totals:
         points = []
         for period in self._periods:
             counters = self._connection.execute(_PERIOD_USAGE, [period.id]).fetchone()
-            usage = _usage(*counters) if counters else Usage()
+            usage = _usage(counters) if counters else Usage()
             points.append(StatementPoint(period.node, period.range, period.recorded_seconds, usage))
         return points
 
@@ -210,5 +212,13 @@ def _shortened(statement: Statement) -> Statement:
     return replace(statement, text=text or None)
 
 
-def _usage(calls: int, microseconds: int, *other_counters: int) -> Usage:
-    return Usage(calls, microseconds / 1_000_000, *other_counters)
+def _usage(values: Sequence[int]) -> Usage:
+    counters = Counters(*values)
+    return Usage(
+        calls=counters.calls,
+        total_seconds=counters.microseconds / 1_000_000,
+        rows=counters.rows,
+        blocks_hit=counters.blocks_hit,
+        blocks_read=counters.blocks_read,
+        temporary_bytes=counters.temporary_bytes,
+    )
