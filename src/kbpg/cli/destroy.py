@@ -179,7 +179,8 @@ def format_removal_plan(session: Session, before: BeforeRemoval, wanted: Removal
         )
         if has.data and has.data.present:
             fate = "removed" if wanted.with_data else "kept"
-            parts.append(f"{has.size >> 20} MB of data in {paths.data_mount}, {fate}")
+            size = "an unknown amount" if has.size is None else f"{has.size >> 20} MB"
+            parts.append(f"{size} of data in {paths.data_mount}, {fate}")
         lines.append(Line(f"  {host}: {', '.join(parts) or 'only configuration files'}"))
     lines += [
         Line(f"  {host}: unreachable, nothing will be removed there", Style.WARNING) for host in before.away

@@ -105,7 +105,7 @@ _SERVER = re.compile(r"^\s*server\s+\S+\s+([0-9a-fA-F.:]+):\d+", re.MULTILINE)
 
 @dataclass(frozen=True)
 class HostFootprint:
-    """What is installed on one host. `images` is indexed by name, and `size` is that of the data in bytes.
+    """What is installed on one host. `images` is indexed by name, and `size` is that of the data in bytes, if known.
 
     `routes` are the addresses that a proxy's HAProxy routes to. `problem` is why the host could not be read, or None.
     """
@@ -115,7 +115,7 @@ class HostFootprint:
     images: Mapping[str, Image]
     data: DataState | None = None
     owner: Ownership = field(default_factory=Ownership)
-    size: int = 0
+    size: int | None = None
     routes: frozenset[str] = frozenset()
     problem: str | None = None
 
@@ -198,7 +198,7 @@ def _footprint_from_facts(context: Context, facts: Facts, name: str) -> HostFoot
             )
         if name in context.db_names:
             mount = host_paths(context).data_mount
-            size, _ = facts.get_or_none(RoomFact(mount, mount), name) or (0, 0)
+            size, _ = facts.get_or_none(RoomFact(mount, mount), name) or (None, None)
             data = facts.get(DataFact(mount), name)
             owner = Ownership.from_record(read_text(cluster_record_fact(context.inventory)))
             found = replace(found, data=data, owner=owner, size=size)

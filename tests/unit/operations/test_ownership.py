@@ -5,16 +5,25 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context
 
+from kbpg.cli.destroy import format_removal_plan
+from kbpg.cluster.replicas import RoomFact
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.transport.host import Output
 from kbpg.on_host.log_shipping.settings import CONTAINERS_DIR
-from kbpg.operations.uninstall import HostFootprint, find_ownership_problems, read_host_footprints
-from kbpg.services.data_directory import DataState, Ownership
+from kbpg.operations.uninstall import (
+    BeforeRemoval,
+    HostFootprint,
+    RemovalOptions,
+    find_ownership_problems,
+    read_host_footprints,
+)
+from kbpg.services.data_directory import DataFact, DataState, Ownership
 from kbpg.services.docker import ContainersFact, ImagesFact
 from kbpg.services.files import FileFact
 
@@ -123,3 +132,23 @@ def test_images_of_other_major_versions_belong_to_the_cluster() -> None:
     )
     runtime = make_cluster_runtime(CONTEXT, {"px-1": proxy}, FakeHost("c"))
     assert list(read_host_footprints(runtime)["px-1"].images) == tags
+
+
+@pytest.mark.parametrize(
+    ("usage", "size"), [(Output(0, "2048\n4096\n"), "2 MB"), (Output(1, ""), "an unknown amount")]
+)
+def test_removal_plan_does_not_show_unmeasured_data_as_empty(usage: Output, size: str) -> None:
+    node = FakeHost(
+        "db-1",
+        answers={
+            ContainersFact: lambda host, question: Output(0, "[]"),
+            ImagesFact: lambda host, question: Output(0, "[]"),
+            FileFact: lambda host, question: Output(44, ""),
+            DataFact: lambda host, question: Output(0, f"{DATA.path}\n16\n7\n0\n"),
+            RoomFact: lambda host, question: usage,
+        },
+    )
+    runtime = make_cluster_runtime(CONTEXT, {"db-1": node}, FakeHost("c"))
+    before = BeforeRemoval(read_host_footprints(runtime), clients={}, leaders=(), away=())
+    _, line = format_removal_plan(Mock(context=CONTEXT), before, RemovalOptions(with_data=True))
+    assert f"db-1: {size} of data in" in line.text
