@@ -502,8 +502,7 @@ class Scenario:
             StreamingReplica(name, "streaming", "quorum", REPLICATION_USER) for name in names[1:]
         )
         members = tuple(
-            Member(n, "replica" if i else "leader", "streaming", addresses[n], 1, 0, False)
-            for i, n in enumerate(names)
+            Member(n, "replica" if i else "leader", "streaming", addresses[n], 0) for i, n in enumerate(names)
         )
         role = "primary" if leads else "replica"
         node = NodeStatus(

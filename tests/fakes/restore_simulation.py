@@ -135,7 +135,7 @@ class RestoreSimulation(Simulation):
 
     def answer(self, host, fact):
         if isinstance(fact, ClusterFact):
-            return (Member(self.leader, "leader", "running", "", 1, 0, False),)
+            return (Member(self.leader, "leader", "running", "", 0),)
         return ((host in self.writable,),) if isinstance(fact, RowsFact) else super().answer(host, fact)
 
     def execute(self, host, argv):

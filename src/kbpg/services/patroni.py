@@ -224,9 +224,7 @@ class Member:
     role: str
     state: str
     host: str
-    timeline: int
     lag: int | None
-    pending_restart: bool
 
 
 @dataclass(frozen=True)
@@ -303,9 +301,7 @@ def _parse_member(row: Mapping[str, Any]) -> Member:
         role=str(row["role"]),
         state=str(row["state"]),
         host=str(row.get("host", "")),
-        timeline=int(row.get("timeline") or 0),
         lag=lag if isinstance(lag, int) else None,
-        pending_restart=bool(row.get("pending_restart")),
     )
 
 

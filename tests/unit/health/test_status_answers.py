@@ -161,7 +161,7 @@ def test_lag_and_sync_state_come_from_patroni_without_a_postgresql_login() -> No
         StreamingReplica("db-3", "streaming", "async"),
     )
     answers.put("db-1", node=node("primary", replicas=replicas))
-    answers.put("db-1", cluster=(Member("db-2", "replica", "streaming", "", 3, 77, False),))
+    answers.put("db-1", cluster=(Member("db-2", "replica", "streaming", "", 77),))
     status = answers.status()
     assert [(member.lag_bytes, member.sync) for member in status.health.state.members[1:]] == [
         (77, True),
@@ -267,8 +267,8 @@ def test_postgresql_timeout_is_reported_as_not_responding() -> None:
 
 NOWHERE = tuple(dataclasses.replace(server, status="DOWN") for server in SERVERS)
 VIEW = (
-    Member("db-1", "leader", "running", "", 3, None, False),
-    Member("db-2", "replica", "streaming", "", 3, 0, False),
+    Member("db-1", "leader", "running", "", None),
+    Member("db-2", "replica", "streaming", "", 0),
 )
 
 

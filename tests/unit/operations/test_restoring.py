@@ -398,7 +398,7 @@ def test_patroni_is_resumed_without_the_copys_host_unless_it_has_unique_data(
         NodeFact(port).key: NodeStatus(
             "running", "primary", 1, "4", "7", False, True, False, (), name="db-1"
         ),
-        ClusterFact(port).key: (Member(leader, "leader", "running", "", 1, 0, False),),
+        ClusterFact(port).key: (Member(leader, "leader", "running", "", 0),),
     }
     for host in hosts.values():
         host.programs["docker"] = lambda *_: Output(0, "")

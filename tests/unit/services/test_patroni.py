@@ -67,7 +67,6 @@ def test_the_cluster_of_both_versions(version: str, role: str) -> None:
         ("db-slave-01", role, 0),
     ]
     assert [m.host for m in members] == ["172.29.77.120", "172.29.77.121", "172.29.77.122"]
-    assert {m.timeline for m in members} in ({1}, {3})
 
 
 @pytest.mark.parametrize(("version", "mode"), [("3.3.11", True), ("4.1.5", "quorum")])
@@ -99,7 +98,7 @@ def test_pending_restart_and_pause() -> None:
 
 def test_an_unknown_lag_is_none() -> None:
     body = {"members": [{"name": "a", "role": "replica", "state": "stopped", "lag": "unknown"}]}
-    assert CLUSTER.parse(200, body) == (Member("a", "replica", "stopped", "", 0, None, False),)
+    assert CLUSTER.parse(200, body) == (Member("a", "replica", "stopped", "", None),)
 
 
 @pytest.mark.parametrize("body", ["404 page not found", None, [], {}, {"members": []}])

@@ -57,9 +57,7 @@ def members() -> tuple[Member, ...]:
             "leader" if name == LEADER else "quorum_standby",
             "running",
             "",
-            3,
             None if name == LEADER else 0,
-            False,
         )
         for name in DATABASES
     )
