@@ -1,4 +1,4 @@
-# The panels of Grafana's dashboards. After a change: python -m kbpg.monitoring.services.dashboards
+# The panels of Grafana's dashboards. After a change: python script/dashboards.py
 #
 # queries: PromQL by legend. $here matches the cluster, $hosts the cluster and the selected hosts, $pools PgBouncer's
 # pools on those hosts, except its console; $__rate_interval is Grafana's.

@@ -300,7 +300,7 @@ def find_network_of_lab(lab: str) -> Network | None:
     network = parse_network(found[0]) if found else None
     if network and network.lab != lab:
         raise Refused(
-            f"another lab is running on this machine: {network.directory}",
+            f"the Docker network {NETWORK} belongs to another lab: {network.directory}",
             hint=f"kbpg lab down --dir {network.directory}",
         )
     return network
