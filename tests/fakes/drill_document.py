@@ -133,6 +133,7 @@ def poweroff(run: int = 1, of: int = 1) -> Document:
         figures=drill_measurements(round(end - 5, 1), round(end - 4.3, 1)),
         predicted={
             "fault": "leader-power-cut",
+            "usual": 20.0,
             "low": 18.3,
             "high": 26.5,
             "formula": "leader lock expiry 18–20 s + election with one member unreachable 0.1–2.5 s "
@@ -166,6 +167,7 @@ def crash(run: int = 1, of: int = 1) -> Document:
         ),
         predicted={
             "fault": "postgresql-crash",
+            "usual": 1.5,
             "low": 0.3,
             "high": 5.5,
             "formula": "detection by Patroni 0–2 s",
@@ -191,7 +193,13 @@ def switchover() -> Document:
         summary="the leader hands over to a replica that is not behind",
         seconds=20.0,
         figures=found,
-        predicted={"fault": "switchover", "low": 1.3, "high": 10.6, "formula": "detection by Patroni 0–2 s"},
+        predicted={
+            "fault": "switchover",
+            "usual": 2.5,
+            "low": 1.3,
+            "high": 10.6,
+            "formula": "detection by Patroni 0–2 s",
+        },
         series=series(20.0, pooled=(5.0, 7.6), direct=(5.0, 7.9)),
     )
 
@@ -240,7 +248,13 @@ def broken() -> Document:
         figures=drill_measurements(
             55.0, None, lost=2, duplicated=1, timelines=[9], redundant_after=None, unknown_gone=None
         ),
-        predicted={"fault": "leader-network-cut", "low": 18.3, "high": 26.5, "formula": "leader lock expiry"},
+        predicted={
+            "fault": "leader-network-cut",
+            "usual": 20.0,
+            "low": 18.3,
+            "high": 26.5,
+            "formula": "leader lock expiry",
+        },
         difference="nobody was promoted: two of five Raft members were away as well",
         goal={"rto": 23.0, "met": False},
         series=series(60.0, pooled=(5.0, 60.25), direct=(5.0, 60.25), reads=(6.0, 9.0)),
@@ -289,7 +303,7 @@ def nothing() -> Document:
             **dict.fromkeys(("lost", "duplicated", "unknown_kept", "unknown_gone", "timelines")),
             "redundant_after": None,
         },
-        predicted={"fault": None, "low": None, "high": None, "formula": None},
+        predicted={"fault": None, "usual": None, "low": None, "high": None, "formula": None},
         goal={"rto": None, "met": None},
     )
 

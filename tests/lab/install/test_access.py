@@ -67,7 +67,7 @@ def test_rules_hold_on_every_port_before_and_after_a_failover(bare, tmp_path):
         docker("unpause", clients.slapd)
         assert clients.admitted(clients.outside, during) == set(during)
 
-        _, renewed = clients.issue("service", "new")
+        new, renewed = clients.issue("service", "new")
         address = bare.addresses[bare.proxies[0]]
         with psycopg.connect(
             f"{service} host={address} port=6432 dbname=keybuzz", autocommit=True
@@ -76,6 +76,8 @@ def test_rules_hold_on_every_port_before_and_after_a_failover(bare, tmp_path):
             with pytest.raises(psycopg.OperationalError):
                 session.execute("select 1")
         assert [clients.proxies_admitting(each) for each in (service, renewed)] == [0, 2]
+        states = {each["id"]: each["state"] for each in bare.json("access", "certificates")["certificates"]}
+        assert (states[old], states[new]) == ("revoked", "valid")
 
         # An outdated checkout does not bring it back
         (bare.ca.parent / f"revoked_{old}.crt").rename(bare.ca.parent / f"client_{old}.crt")

@@ -1,4 +1,4 @@
-"""`kbpg psql` and `kbpg logs`."""
+"""`kbpg psql`, `kbpg logs` and `kbpg status --watch`."""
 
 import os
 import pty
@@ -6,6 +6,7 @@ import select
 import signal
 import subprocess
 import sys
+import termios
 import time
 
 import pytest
@@ -78,6 +79,26 @@ def test_interactive_psql_forwards_ctrl_c_and_does_not_expose_the_password(clust
     person.types("\x03")
     person.sees("canceling statement due to user request")
     person.types("\\q\n")
+    assert person.leaves() == 0
+
+
+def test_interactive_psql_follows_the_size_of_the_terminal(cluster):
+    person = Person(cluster, "psql", "--pooled")
+    person.sees("keybuzz=>")
+    termios.tcsetwinsize(person.terminal, (41, 133))
+    person.types("\\! until stty size | grep -w 133; do sleep 0.1; done\n")
+    person.sees("41 133")
+    person.types("\\q\n")
+    assert person.leaves() == 0
+
+
+def test_status_is_redrawn_in_place_on_a_terminal(cluster):
+    cursor_up = "\x1b[1A"
+    person = Person(cluster, "status", "--watch")
+    person.sees(f"primary {cluster.leader()}")
+    person.types("")
+    person.sees(cursor_up)
+    person.types("\x03")
     assert person.leaves() == 0
 
 

@@ -46,6 +46,18 @@ def test_setting_is_applied_by_a_rolling_restart(cluster):
 
 @pytest.mark.layout("single")
 @pytest.mark.keeps_cluster
+def test_unset_restores_the_default(cluster):
+    (host,) = cluster.db
+    default = psql(cluster, host, "show work_mem")
+    cluster.json("config", "set", "work_mem=4321kB")
+    assert psql(cluster, host, "show work_mem") == "4321kB"
+    cluster.json("config", "unset", "work_mem")
+    assert psql(cluster, host, "show work_mem") == default
+    assert "work_mem" not in cluster.inventory.read_text()
+
+
+@pytest.mark.layout("single")
+@pytest.mark.keeps_cluster
 def test_apply_all_repairs_a_node_that_a_setting_keeps_from_starting(cluster):
     (host,) = cluster.db
     cluster.sh(host, "docker exec patroni patronictl edit-config -q --force -p huge_pages=\\'on\\'")

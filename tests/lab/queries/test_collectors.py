@@ -51,6 +51,11 @@ def test_history_outlives_its_collector(cluster):
     assert recorded_sleeps() == {primary: CALLS}
     cluster.everywhere("! grep -r hunter2 /opt/keybuzz/query-history/data", DB)
 
+    live = "select count(*) from pg_stat_statements where query like 'select pg_sleep%'"
+    assert psql(cluster, primary, live) != "0"
+    cluster.json("queries", "reset")
+    assert psql(cluster, primary, live) == "0"
+
     cluster.sh(primary, f"docker kill {QUERY_HISTORY}")
     assert list(read_history().unavailable) == [primary]
     assert recorded_sleeps() == {primary: CALLS}

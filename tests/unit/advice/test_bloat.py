@@ -2,7 +2,10 @@
 
 # ruff: noqa: S608
 
+from contextlib import closing
+
 import pytest
+from tests.fakes.waiting import until
 from tests.unit.advice.remedies import follow, run_statements, summarize
 from tests.unit.advice.servers import advise
 
@@ -72,3 +75,20 @@ def test_the_session_that_holds_back_the_horizon_is_named(server):
         assert cause.startswith(f"pid {holder.info.backend_pid} (owner in app")
     follow(server, report)
     assert summarize(advise(find_vacuum_backlogs, server)) == []
+
+
+def test_a_throttled_vacuum_gets_a_higher_cost_limit(server):
+    throttled = "autovacuum_vacuum_cost_delay = 100, autovacuum_vacuum_cost_limit = 1"
+    create = f"create table t with ({throttled}) as select generate_series(1, 300000) n"
+    run_statements(server, [create, "delete from t"])
+    with closing(server.connect("admin")) as vacuum:
+        vacuum.execute("set vacuum_cost_delay = 100; set vacuum_cost_limit = 1")
+        vacuum.pgconn.send_query(b"vacuum t")
+        progress = f"select 1 from pg_stat_progress_vacuum where pid = {vacuum.info.backend_pid}"
+        until(lambda: server.admin(progress))
+        report = advise(find_vacuum_backlogs, server)
+        vacuum.cancel()
+    assert "throttled by a cost limit of 1" in report.items[0].evidence[-1]
+    follow(server, report)
+    [(options,)] = server.sql("select reloptions from pg_class where relname = 't'")
+    assert "autovacuum_vacuum_cost_limit=5" in options

@@ -241,6 +241,15 @@ def test_slow_primary_is_not_reported_as_down(
     assert first.startswith("degraded: reported primary db-1, 2/2 replicas streaming; db-1 is not responding")
 
 
+def test_hosts_get_the_full_timeout_if_the_state_is_unknown(
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    with web(WHOLE["db-1"]) as port, cluster(monkeypatch, {}, lost=("db-1",)):
+        monkeypatch.setattr("kbpg.cli.status.connect_one", lambda *_: Near("db-1", port))
+        assert run_command_line(["status", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["leader"] == "db-1"
+
+
 def interrupt_after(count: int, monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """Simulate Ctrl-C in the pause after `count` refreshes, and return the pauses."""
     pauses: list[float] = []
