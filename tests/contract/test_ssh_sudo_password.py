@@ -240,6 +240,10 @@ class Screen(Terminal):
     def __init__(self) -> None:
         self.shown = b""
 
+    @staticmethod
+    def size() -> tuple[int, int]:
+        return 80, 24
+
     def relay_to_channel(self, channel: Any, link: object) -> None:
         channel.settimeout(HANG_TIMEOUT)
         while b"ready" not in self.shown:

@@ -24,7 +24,7 @@ class Person:
         self.shown = b""
         self.pid, self.terminal = pty.fork()
         if self.pid == 0:
-            os.environ["TERM"] = "xterm"
+            os.environ.update(TERM="xterm", COLUMNS="80", LINES="24")
             os.execv(KBPG[0], [*KBPG, "-i", str(lab.inventory), *args])  # noqa: S606
 
     def sees(self, text: str, deadline: float = 20) -> None:

@@ -13,7 +13,6 @@ import re
 import secrets
 import select
 import shlex
-import shutil
 import signal
 import sys
 import termios
@@ -627,8 +626,8 @@ class Terminal:
 
     @staticmethod
     def size() -> tuple[int, int]:
-        """Return columns and rows."""
-        return shutil.get_terminal_size()
+        """Return columns and rows. COLUMNS and LINES are ignored, because they do not follow the window."""
+        return os.get_terminal_size()
 
     def relay_to_channel(self, channel: Any, link: SshConnection) -> None:
         """Relay keystrokes to the channel and its output to the screen, until the channel or the connection closes.
