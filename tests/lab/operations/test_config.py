@@ -48,11 +48,11 @@ def test_setting_is_applied_by_a_rolling_restart(cluster):
 @pytest.mark.keeps_cluster
 def test_unset_restores_the_default(cluster):
     (host,) = cluster.db
-    default = psql(cluster, host, "show work_mem")
+    default = cluster.one(host, 5432, "show work_mem")
     cluster.json("config", "set", "work_mem=4321kB")
-    assert psql(cluster, host, "show work_mem") == "4321kB"
+    assert cluster.one(host, 5432, "show work_mem") == "4321kB"
     cluster.json("config", "unset", "work_mem")
-    assert psql(cluster, host, "show work_mem") == default
+    assert cluster.one(host, 5432, "show work_mem") == default
     assert "work_mem" not in cluster.inventory.read_text()
 
 

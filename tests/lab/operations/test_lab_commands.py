@@ -2,7 +2,7 @@
 
 import pytest
 from tests.lab.commands import run
-from tests.lab.harness import DB
+from tests.lab.harness import DB, HOSTS
 
 pytestmark = pytest.mark.keeps_cluster
 
@@ -11,7 +11,7 @@ def test_status_lists_the_running_hosts(cluster):
     status = cluster.json("lab", "status", "--dir", str(cluster.directory))
     running = {host["name"]: host["address"] for host in status["hosts"] if host["state"] == "running"}
     assert status["up"]
-    assert running.items() >= cluster.addresses.items()
+    assert all(running[name] == cluster.addresses[name] for name in HOSTS)
 
 
 def test_ssh_runs_a_command_on_a_host(cluster):
