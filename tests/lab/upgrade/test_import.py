@@ -37,6 +37,15 @@ def busy_rows(source):
         yield acknowledged
 
 
+def assert_a_failed_copy_leaves_nothing_on_the_source(cluster, source):
+    with source.connect() as connection:
+        connection.execute("create table here (name text primary key check (name = current_database()))")
+        connection.execute("insert into here values ('shop')")
+    assert "left nothing on the source" in cluster.fails("import", source.uri)
+    assert source.admin(TRACES) == "0"
+    source.admin("drop table here")
+
+
 def assert_ddl_stops_the_cutover(cluster, source):
     source.admin("create index late on keyless (client)")
     assert "schema has changed" in cluster.fails("import", "--cutover")
@@ -80,7 +89,10 @@ def assert_the_password_is_in_no_log_or_journal(cluster):
 
 
 def test_an_import_under_load_survives_a_switchover_and_a_killed_cutover(cluster, source, writers, busy_rows):
+    cluster.json("import", "check", source.uri)
+    assert_a_failed_copy_leaves_nothing_on_the_source(cluster, source)
     assert cluster.json("import", source.uri)["following"]
+    assert "is in progress" in cluster.fails("import", source.uri, "--offline")
     assert cluster.findings()["import-in-progress"]["severity"] == "notice"
     assert_ddl_stops_the_cutover(cluster, source)
     cluster.json("switchover")

@@ -86,6 +86,16 @@ def test_local_wal_extends_the_archive_unless_it_is_recycled(archive):
     assert readable() == {segment(1): "archived", segment(2): "local"}
 
 
+def test_a_local_segment_that_is_archived_and_removed_during_a_restore_is_still_found(archive):
+    local = host.DATA / "pg_wal" / segment(2)
+    write_wal(local, b"commits")
+    sources = WalSources.from_all_sources(STANZA)
+    write_wal(archive / segment(2), b"commits")
+    local.unlink()
+    sources.fetch(segment(2), host.TEMPORARY / "fetched")
+    assert records_in(host.TEMPORARY / "fetched") == b"commits"
+
+
 @pytest.mark.parametrize(
     ("description", "records"),
     [

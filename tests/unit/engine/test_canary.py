@@ -10,6 +10,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from tests.fakes.clock import Clock
@@ -187,6 +188,15 @@ def test_reloaded_files_are_restored_and_reloaded_again(clock: Clock, cluster: C
     only_failure(report)
     assert reload.loaded_again == ["db-1"]
     assert [cluster.has("db-1", name) for name in ("file", "marker", "bad")] == ["old", "was loaded", None]
+
+
+def test_a_service_whose_rollback_fails_is_no_longer_marked_as_loaded(cluster: Cluster) -> None:
+    put(cluster.hosts["db-1"], marker="was loaded")
+    reload = Kept("bad", marker="marker", loads=True)
+    reload.prepare_undo = lambda runtime, change: Mock(side_effect=OSError("reload failed"))
+    error = only_failure(cluster.apply(stage(("db-1", reload))))
+    assert any(re.fullmatch("not rolled back: .*reload failed", line) for line in error.detail)
+    assert cluster.has("db-1", "marker") is None
 
 
 class Started(Value):

@@ -118,3 +118,26 @@ def test_the_latest_recoverable_time() -> None:
     assert DataLossWindow(40.0, 0.5).recoverable_until(NOON) == NOON - timedelta(seconds=0.5)
     assert DataLossWindow(40.0, None).recoverable_until(NOON) == NOON - timedelta(seconds=40)
     assert DataLossWindow(None, None).recoverable_until(NOON) is None
+
+
+@pytest.mark.external
+@pytest.mark.parametrize(
+    ("error", "place"),
+    [("requested WAL segment has already been removed", "aside"), ("connection lost", ".")],
+)
+def test_received_wal_is_set_aside_only_if_streaming_cannot_resume(
+    stream: ModuleType,
+    received: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    error: str,
+    place: str,
+) -> None:
+    receiver = tmp_path / "pg_receivewal"
+    receiver.touch(0o755)
+    receiver.write_text(f"#!/bin/sh\necho {error} >&2")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(stream, "Path", lambda _: tmp_path / "receiver.log")
+    (received / segment(1)).touch()
+    stream.receive(received, "")
+    assert list(received.rglob(segment(1))) == [received / place / segment(1)]
