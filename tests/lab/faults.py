@@ -63,6 +63,13 @@ def passwords(lab: Lab) -> dict[str, str]:
     return {name: shlex.split(value)[0] for name, value in found.items() if name.endswith("_PASS")}
 
 
+def repair(lab: Lab) -> set[tuple[str, str]]:
+    """Run one `diagnose repair`, which must leave a healthy cluster. Return the (host, id) pairs that it fixed."""
+    document = lab.json("diagnose", "--repair")
+    assert document["healthy"]
+    return {(each["host"], each["finding"]) for each in document["repairs"] if each["verdict"] == "mended"}
+
+
 def write_row(lab: Lab) -> None:
     with lab.connect("haproxy-01", 6432) as connection:
         connection.execute("drop table if exists kept; create table kept (n int primary key)")

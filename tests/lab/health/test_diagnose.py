@@ -11,6 +11,7 @@ from tests.lab.faults import (
     cut,
     primary_and_replicas,
     psql,
+    repair,
     undone,
     write_row,
 )
@@ -34,13 +35,6 @@ TAKEN_PORT = (
     "docker stop -t 1 haproxy && /usr/sbin/sshd -p 5432 -o PidFile=/run/taken.pid && docker start haproxy;"
     " sleep 1"
 )
-
-
-def repair(cluster):
-    """Run one `diagnose repair`, which must leave a healthy cluster. Return the (host, id) pairs that it fixed."""
-    document = cluster.json("diagnose", "--repair")
-    assert document["healthy"]
-    return {(each["host"], each["finding"]) for each in document["repairs"] if each["verdict"] == "mended"}
 
 
 @pytest.mark.layout("raft")
