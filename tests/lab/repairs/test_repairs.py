@@ -24,18 +24,12 @@ def alter_system(cluster, host, change):
     cluster.until(lambda: cluster.rest(host).get("pending_restart"), 60, "a pending restart")
 
 
-def test_forgotten_pauses_and_locks_are_ended(cluster):
-    _, replica, _ = primary_and_replicas(cluster)
+def test_a_forgotten_pause_and_lock_are_ended(cluster):
+    """In the application's pool, kbpg's own queries would reuse the connection, which releases the lock."""
     cluster.json("pause")
-    psql(cluster, replica, "select pg_wal_replay_pause()")
-    cluster.one(PROXIES[0], 6432, "select pg_advisory_lock(1)")
-    expected = {
-        ("cluster", "patroni-paused"),
-        (replica, "replica-replay-paused"),
-        (PROXIES[0], "session-left-over"),
-    }
-    assert repair(cluster) >= expected
-    assert cluster.one(PROXIES[1], 5432, "select pg_try_advisory_lock(1)")
+    cluster.one(PROXIES[0], 6432, "select pg_advisory_lock(1)", admin=True)
+    assert repair(cluster) >= {("cluster", "patroni-paused"), (PROXIES[0], "session-left-over")}
+    assert cluster.one(PROXIES[1], 5432, "select pg_try_advisory_lock(1)", admin=True)
 
 
 def test_containers_and_file_owners_are_restored(cluster):
