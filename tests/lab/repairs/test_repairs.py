@@ -53,9 +53,10 @@ def test_a_pending_restart_is_applied_only_where_it_is_needed(cluster):
 
 
 def test_a_restart_disables_a_setting_with_which_the_node_cannot_start(cluster):
+    """The check before the restart cannot foresee this failure."""
     _, replica, _ = primary_and_replicas(cluster)
-    alter_system(cluster, replica, "set huge_pages = on")
-    assert "huge_pages (ALTER SYSTEM)" in run(cluster, "restart", "--pending", "--yes", code=1).output
+    alter_system(cluster, replica, "set unix_socket_group = nope")
+    assert "unix_socket_group (ALTER SYSTEM)" in run(cluster, "restart", "--pending", "--yes", code=1).output
     cluster.assert_healthy()
 
 
