@@ -24,7 +24,7 @@ def alter_system(cluster, host, change):
     cluster.until(lambda: cluster.rest(host).get("pending_restart"), 60, "a pending restart")
 
 
-def test_a_forgotten_pause_and_lock_are_ended(cluster):
+def test_patroni_is_resumed_and_a_leftover_lock_is_released(cluster):
     """In the application's pool, kbpg's own queries would reuse the connection, which releases the lock."""
     cluster.json("pause")
     cluster.one(PROXIES[0], 6432, "select pg_advisory_lock(1)", admin=True)
