@@ -80,6 +80,12 @@ def require_disk_space(
 
     `then` is the end of the hint, and `source` the primary's cluster, if that is at another site.
     """
+    if not (seen.is_measured and seen.leader_size):
+        host = seen.single_primary if seen.is_measured else seen.host
+        raise Refused(
+            f"cannot clone the primary: could not read the size of the data on {host}",
+            hint=f"check that the data disk of {host} responds, then {then}",
+        )
     shares = _read_clone_by_file_system(runtime, source or runtime, seen)
     for path, share in shares.items():
         if why := check_disk_space_for_clone(share, keep=keep):

@@ -330,7 +330,8 @@ class ReplicaState:
     Identifiers are PostgreSQL system identifiers, "" if unreadable: `identifier` comes from the replica's data,
     `recorded` from its host's ownership record, and `leader_identifier` from the running primary. `foreign` is why
     the data does not belong to this cluster, or None. `leads` is whether Patroni or PostgreSQL on this host reports
-    being the primary. `size`, `leader_size` and `free` are in bytes.
+    being the primary. `size`, `leader_size` and `free` are in bytes, and 0 if unreadable. `is_measured` tells that
+    from an empty directory on a full disk.
     """
 
     host: str
@@ -343,6 +344,7 @@ class ReplicaState:
     recorded: str = ""
     foreign: str | None = None
     reaches_leader: bool = False
+    is_measured: bool = True
     size: int = 0
     leader_size: int = 0
     free: int = 0
@@ -406,8 +408,6 @@ def disk_space_for_clone(leader_size: int) -> int:
 def check_disk_space_for_clone(seen: ReplicaState, *, keep: bool) -> str | None:
     """Return why a clone does not fit on the disk, or None. With `keep`, the existing data stays next to it."""
     room = seen.free + (0 if keep else seen.size)
-    if not seen.leader_size:
-        return f"could not read the size of the data on {seen.single_primary}"
     if room < disk_space_for_clone(seen.leader_size):
         beside = " in addition to the existing data" if keep else ""
         return (
@@ -505,10 +505,10 @@ class ReplicaInspector:
         nodes = {name: facts.get_or_none(self.node, name) for name in names}
         leaders = tuple(name for name, node in nodes.items() if node and node.is_primary)
         mine = facts.get_or_none(self._self, host)
-        room = facts.get_or_none(self._room, host) or (0, 0)
-        seen = ReplicaState(
-            host, leaders, leads=bool(mine and mine[0][0] is False), size=room[0], free=room[1]
-        )
+        leads = bool(mine and mine[0][0] is False)
+        space = facts.get_or_none(self._room, host)
+        size, free = space or (0, 0)
+        seen = ReplicaState(host, leaders, leads, is_measured=space is not None, size=size, free=free)
         return self._add_data_ownership(facts, self._add_primary_state(runtime, seen))
 
     def _add_primary_state(self, runtime: Runtime, seen: ReplicaState) -> ReplicaState:

@@ -1,6 +1,7 @@
 """The size of a clone with tablespaces, measured on real files."""
 
 import os
+from dataclasses import replace
 from unittest.mock import MagicMock
 
 import pytest
@@ -70,3 +71,15 @@ def test_the_tablespaces_of_a_primary_at_another_site_must_fit(monkeypatch):
     with pytest.raises(Refused) as refusal:
         clone_size.require_disk_space(runtime, SEEN, keep=True, then="retry", source=source)
     assert refusal.value.hint.endswith("on db-2 at /fast, then retry")
+
+
+@pytest.mark.parametrize(
+    ("unknown", "host"), [({"leader_size": 0}, "db-1"), ({"is_measured": False}, "db-2")]
+)
+def test_an_unknown_size_refuses_the_clone_although_the_tablespaces_fit(monkeypatch, unknown, host):
+    monkeypatch.setattr(clone_size, "host_paths", lambda _: MagicMock(data_mount="/data", pgdata="/data/pg"))
+    runtime = MagicMock()
+    disks = dict.fromkeys((FileSystemFact("/data"), FileSystemFact("/same")), (1, 10 * GB))
+    runtime.refresh_facts().require = lambda fact, host: disks.get(fact, {"/same": GB})
+    with pytest.raises(Refused, match=f"could not read the size of the data on {host}"):
+        clone_size.require_disk_space(runtime, replace(SEEN, **unknown), keep=False, then="retry")

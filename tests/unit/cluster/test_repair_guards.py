@@ -75,12 +75,6 @@ def test_keeping_old_data_needs_disk_space_for_both_copies() -> None:
     assert check_disk_space_for_clone(replace(tight, free=disk_space_for_clone(GB)), keep=True) is None
 
 
-def test_unknown_data_size_refuses_the_clone() -> None:
-    assert "could not read the size" in (
-        check_disk_space_for_clone(replace(FIT, leader_size=0), keep=False) or ""
-    )
-
-
 def test_clone_needs_more_disk_space_than_the_primary_uses() -> None:
     assert disk_space_for_clone(10 * GB) == 11 * GB + CLONE_WAL_RESERVE
 
