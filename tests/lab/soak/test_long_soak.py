@@ -1,4 +1,4 @@
-"""Whole rounds of `kbpg drill soak`, with every event. They are not part of the release gate."""
+"""Long runs of `kbpg drill soak`. They are not part of the release gate."""
 
 import json
 
@@ -18,8 +18,9 @@ RUNS = [
 ]
 
 
-@pytest.mark.parametrize("seed", RUNS)
-def test_restores_match_the_ledger(bare, seed):
+@pytest.fixture
+def installed(bare):
+    """A new cluster with the settings that the optional events need."""
     for major in (17, 18):
         ensure_base_images(print, major)
     bare.edit(backup=BACKUP, query_history={})
@@ -28,18 +29,39 @@ def test_restores_match_the_ledger(bare, seed):
         bare.set("ports", postgresql=5434)
     bare.apply()
     bare.until(lambda: bare.json("backup", "list")["backups"], 120, "the first backup")
+    return bare
 
-    events = str(sum(event.count for event in available_events(bare)))
-    ran = bare.kbpg("drill", "soak", "--seed", str(seed), "--events", events, "--json", timeout=3000)
 
+def assert_soak_passes(lab, seed, *limit):
+    """Return the names of the events."""
+    ran = lab.kbpg("drill", "soak", "--seed", str(seed), *limit, "--json", timeout=3000)
     print(ran.err)
     assert ran.code == 0, ran.output
     result = json.loads(ran.out)
-    assert {each["name"] for each in result["events"]} == {event.name for event in available_events(bare)}
+    print(result["acknowledged"], "commits")
     assert [each["outcome"] for each in result["restores"]] == ["ok"] * 5
     assert result["acknowledged"] > 0
-    assert "pgdata.before" not in str(bare.everywhere("ls /opt/keybuzz/postgres/data", bare.db))
-    bare.assert_healthy()
+    assert "pgdata.before" not in str(lab.everywhere("ls /opt/keybuzz/postgres/data", lab.db))
+    lab.assert_healthy()
+    return {each["name"] for each in result["events"]}
+
+
+@pytest.mark.parametrize("seed", RUNS)
+def test_restores_match_the_ledger(installed, seed):
+    events = available_events(installed)
+    names = assert_soak_passes(installed, seed, "--events", str(sum(event.count for event in events)))
+    assert names == {event.name for event in events}
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(4, marks=pytest.mark.layout("etcd"), id="etcd"),
+        pytest.param(5, marks=pytest.mark.layout("raft"), id="raft"),
+    ],
+)
+def test_thirty_minutes(installed, seed):
+    assert_soak_passes(installed, seed, "--minutes", "30")
 
 
 @pytest.mark.layout("backup")
