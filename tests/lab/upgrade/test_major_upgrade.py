@@ -66,9 +66,16 @@ def fail_over(cluster, clients, major):
     until(lambda: '"replication_state": "streaming"' in cluster.sh(primary, state), 90, "the node to rejoin")
 
 
+def assert_a_restore_removes_the_upgrades_objects(cluster, target):
+    assert cluster.json("restore", "--to", target)["problems"] == {}
+    assert cluster.sql(TRACES) == 0
+    cluster.assert_rows_on_every_node(cluster.create_table(1), [1])
+
+
 def test_undo_after_a_failover_and_a_killed_cutover_keeps_every_write(cluster, clients):
     cluster.interrupt("upgrade.verify", *UPGRADE)
     (follower,) = (host for host in DB if cluster.rest(host)["server_version"] // 10000 == 18)
+    during_upgrade = cluster.now()
     assert_serves(cluster, clients, 16)
     fail_over(cluster, clients, 16)
     assert_different_rows_stop_the_cutover(cluster, follower)
@@ -92,6 +99,8 @@ def test_undo_after_a_failover_and_a_killed_cutover_keeps_every_write(cluster, c
     assert cluster.sql(verifier) == on_18
     assert cluster.sql(TRACES) == 0
     cluster.json("plan")
+    clients.stop()
+    assert_a_restore_removes_the_upgrades_objects(cluster, during_upgrade)
 
 
 def assert_an_inventory_from_before_the_upgrade_is_refused(cluster):

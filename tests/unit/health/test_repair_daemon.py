@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from unittest.mock import Mock
 
 import pytest
 from tests.fakes.clock import Clock
@@ -10,7 +11,8 @@ from tests.fakes.fake_host import FakeHost
 
 from kbpg.common.errors import NotConverged, Refused
 from kbpg.engine.transport.host import Output
-from kbpg.health.repair import start_docker
+from kbpg.health.finding import Action, Repair
+from kbpg.health.repair import RepairContext, perform_repair, start_docker
 
 NO, YES = Output(1, "", ""), Output(0, "", "")
 
@@ -40,7 +42,8 @@ def host(*, systemd: bool = True, active: bool = False, starts: bool = True) -> 
 
 
 def test_a_daemon_that_is_down_is_started() -> None:
-    assert start_docker(host()) == "started Docker on db-2"
+    context = RepairContext(Mock(hosts={"db-2": host()}), None, ())
+    assert perform_repair(context, Repair(Action.START_DOCKER, "db-2", "start")) == "started Docker on db-2"
 
 
 @pytest.mark.parametrize(
