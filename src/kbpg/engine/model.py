@@ -181,9 +181,6 @@ class Absent(Enum):
 
     ABSENT = "absent"
 
-    def __str__(self) -> str:
-        return "absent"
-
 
 ABSENT: Final = Absent.ABSENT
 
