@@ -62,6 +62,11 @@ POOLER_USER = "pgbouncer_auth"
 USERLIST = "userlist.txt"
 """PgBouncer's auth file, in `Layout.pgbouncer_dir`."""
 
+# After a power loss postmaster.pid is stale, and its pid may now belong to a Patroni thread
+POSTGRES_RUNNING_TEST = (
+    'exec 2>/dev/null; [ "$(cat "/proc/$(head -n 1 "$PGDATA/postmaster.pid")/comm")" = postgres ]'
+)
+
 
 class Layout:
     """Paths below the inventory's base_dir."""

@@ -30,10 +30,18 @@ from kbpg.engine.transport.trust import BUNDLE, CERTIFICATE, KEY, TLS_DIRECTORY,
 from kbpg.inventory.access_rules import admitted_proxies, roles_mapped_to_pooler
 from kbpg.inventory.hosts import Host
 from kbpg.services import etcd, patroni
+from kbpg.services.connectivity import is_listening
 from kbpg.services.consensus import consensus_store
 from kbpg.services.docker import DB_CONTAINERS, signal_container_command
 from kbpg.services.files import combined_digest
-from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
+from kbpg.services.layout import (
+    CONTAINER_DATA_PATH,
+    OWNER,
+    PATRONI,
+    PATRONI_STOP_TIMEOUT,
+    POSTGRES_RUNNING_TEST,
+    host_paths,
+)
 from kbpg.services.node_package import NODE_REVISION, NODE_ZIP, node_zip, patroni_command
 from kbpg.services.node_roles import node_parameters, node_shm_size, node_startup_settings
 from kbpg.services.patroni import REST_USER, NodeFact
@@ -225,13 +233,15 @@ SECRETS_FILE = "secrets.yml"
 """The only file with passwords. Patroni merges all files in its configuration directory."""
 LDAP_CONFIG = "ldap.conf"
 LDAP_CA = f"{TLS_DIRECTORY}/ldap-ca.crt"
-RELOAD_POSTGRESQL = '[ ! -e "$PGDATA/postmaster.pid" ] || kill -HUP "$(head -n 1 "$PGDATA/postmaster.pid")"'
+RELOAD_POSTGRESQL = f'! ({POSTGRES_RUNNING_TEST}) || kill -HUP "$(head -n 1 "$PGDATA/postmaster.pid")"'
 IS_START_DELAYED = ("docker", "exec", PATRONI, "test", "-e", "/run/postgresql/waiting")
 """Succeeds while on_host/node/startup.py keeps Patroni from starting."""
 HA_LOOP_MARGIN = 1.0
 """Seconds by which Patroni's HA loop may be late before a requested reload counts as done."""
 TLS_MARGIN = 10.0
 """Seconds, on top of two HA loop cycles, for Patroni's REST API to apply its new TLS settings."""
+REST_START_TIMEOUT = 60.0
+"""Seconds for a starting Patroni to open its REST API, once the consensus store is available."""
 STALE_CERTIFICATE = "it still presents its previous certificate"
 
 
@@ -478,12 +488,21 @@ def _reload_patroni(context: Context, runtime: Runtime) -> None:
             or runtime.host.run(IS_START_DELAYED, check=False).ok
         ):
             return
+        elif isinstance(error.__cause__, ConnectionRefusedError) and _await_rest_api(context, runtime):
+            runtime.host.run(signal_container_command(PATRONI, "HUP"))
         else:
             error.detail = (*error.detail, *read_log_tail(runtime, PATRONI))
             raise
     # Patroni reloads PostgreSQL only if its settings have changed, not for a renewed certificate
     runtime.host.run(["docker", "exec", PATRONI, "sh", "-c", RELOAD_POSTGRESQL])
     _wait_for_rest_tls(context, runtime)
+
+
+def _await_rest_api(context: Context, runtime: Runtime) -> bool:
+    """Return whether the port opens. Patroni may have been waiting for a store that this run has just repaired."""
+    runtime.say("waiting for Patroni to start")
+    is_open = partial(is_listening, runtime.host, runtime.host.address, context.inventory.ports.patroni)
+    return bool(runtime.poll(REST_START_TIMEOUT, each=[runtime.place]).until(is_open))
 
 
 def _reload_after_rollback(context: Context, runtime: Runtime) -> None:

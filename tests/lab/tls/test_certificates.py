@@ -23,7 +23,8 @@ def test_renewal_recovers_the_cluster_after_all_certificates_have_expired(cluste
     write_row(cluster)
     for name in ("kbpg", *HOSTS):
         expire(cluster, name)
-    cluster.everywhere("docker restart $(docker ps -q)")
+    cluster.sh(DB[0], "docker kill patroni")  # leaves postmaster.pid behind
+    cluster.everywhere("docker restart $(docker ps -aq)")
     findings = cluster.findings()
     assert next(iter(findings)) == "certificate-expires"
     assert not {"patroni-silent", "pgbouncer-silent", "no-leader"} & findings.keys()

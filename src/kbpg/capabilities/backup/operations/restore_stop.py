@@ -11,13 +11,8 @@ from kbpg.common.errors import HostError
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Writer
 from kbpg.services.checkpointer import stop_patroni_container
-from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
+from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, POSTGRES_RUNNING_TEST, host_paths
 from kbpg.services.patroni import read_node
-
-# After a power loss postmaster.pid is stale, and its pid may now belong to a Patroni thread
-POSTGRES_RUNNING_TEST = (
-    'exec 2>/dev/null; [ "$(cat "/proc/$(head -n 1 "$PGDATA/postmaster.pid")/comm")" = postgres ]'
-)
 
 
 def stop_postgres_command(mode: str) -> list[str]:
