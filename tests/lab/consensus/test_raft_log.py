@@ -1,11 +1,12 @@
 """How a Raft follower in the Patroni image treats entries that it receives again (raft-resent-entries.patch)."""
 
 import json
+import shlex
 
 import pytest
-from tests.golden.containers import PATRONI_IMAGE, run
+from tests.lab.harness import DB
 
-pytestmark = pytest.mark.docker
+pytestmark = pytest.mark.layout("raft")
 
 FOLLOWER = """
 import json, sys
@@ -30,27 +31,27 @@ FIRST = (1, (1, 0), [1, 1, 1])
 """A message: the leader's term, the index and term of the previous entry, and the terms of its entries."""
 
 
-def receive(message):
-    """Return the follower's log, the index that it asks for next, and whether it accepted the message."""
-    code, output = run(PATRONI_IMAGE, ("python3", "-c", FOLLOWER, json.dumps([FIRST, message])), {})
-    assert code == 0, output
-    return json.loads(output)
+def receive(cluster, message):
+    """Return a new follower's log, the index that it asks for next, and whether it accepted the message."""
+    command = ["docker", "exec", "patroni", "python3", "-c", FOLLOWER, json.dumps([FIRST, message])]
+    return json.loads(cluster.sh(DB[0], shlex.join(command)))
 
 
-@pytest.mark.parametrize(
-    ("message", "terms"),
-    [
-        ((1, (1, 0), [1]), [1, 1, 1]),
-        ((1, (2, 1), []), [1, 1, 1]),
-        ((1, (2, 1), [1, 1, 1]), [1, 1, 1, 1]),
-        ((2, (2, 1), [2]), [1, 2]),
-    ],
-    ids=["some entries again", "a late heartbeat", "old and new entries", "a new leader overwrites"],
-)
-def test_only_another_leader_removes_entries(message, terms):
-    assert receive(message) == [[[n, term] for n, term in enumerate(terms, 2)], len(terms) + 2, True]
+def test_only_another_leader_removes_entries(cluster):
+    unchanged = [[2, 1], [3, 1], [4, 1]]
 
+    some_entries_again = (1, (1, 0), [1])
+    assert receive(cluster, some_entries_again) == [unchanged, 5, True]
 
-def test_a_heartbeat_without_a_previous_entry_is_rejected():
-    """A leader sends one after a late reply has asked for an index beyond the end of its log."""
-    assert receive((1, (None, None), [])) == [[[2, 1], [3, 1], [4, 1]], 5, False]
+    late_heartbeat = (1, (2, 1), [])
+    assert receive(cluster, late_heartbeat) == [unchanged, 5, True]
+
+    old_and_new_entries = (1, (2, 1), [1, 1, 1])
+    assert receive(cluster, old_and_new_entries) == [[*unchanged, [5, 1]], 6, True]
+
+    # A leader sends this after a late reply has asked for an index beyond the end of its log.
+    no_previous_entry = (1, (None, None), [])
+    assert receive(cluster, no_previous_entry) == [unchanged, 5, False]
+
+    from_a_new_leader = (2, (2, 1), [2])
+    assert receive(cluster, from_a_new_leader) == [[[2, 1], [3, 2]], 4, True]
