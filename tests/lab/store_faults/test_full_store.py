@@ -27,6 +27,8 @@ ETCD_WRITES = r"""
 set -e
 cd /opt/keybuzz
 post() { curl -sSf --cacert etcd/tls/ca.crt --cert etcd/tls/server.crt --key etcd/tls/server.key "$@"; }
+# If the stopped member was the leader, writes fail until the others have elected a new one.
+until post https://ADDRESS:2379/health > /dev/null; do sleep 1; done
 url=https://ADDRESS:2379/v3
 token=$(printf '{"name": "root", "password": "%s"}' "$(cat postgres/etcd/root-password)" |
   post -d @- $url/auth/authenticate | sed 's/.*"token":"\([^"]*\)".*/\1/')
