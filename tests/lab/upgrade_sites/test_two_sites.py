@@ -1,8 +1,14 @@
 """Major upgrades with a standby site and a replica-only host, while clients write through both sites."""
 
+import pytest
 from tests.lab import site_upgrade as steps
-from tests.lab.backups import until
+from tests.lab.backups import BackupCluster, until
 from tests.lab.layouts import power
+
+
+@pytest.fixture
+def bare(bare):
+    return BackupCluster(bare)
 
 
 def test_a_live_upgrade_and_its_undo_lose_no_row(bare):
