@@ -293,15 +293,21 @@ class NoFormerEtcdUsers(Resource):
         self._context = context
         self._user = etcd.patroni_user(context.credentials.raft_password)
         self._file = FileFact(f"{host_paths(context).etcd_data_dir}/only-user")
-        self.facts = (self._file,)
+        self._data = Etcd(context).data_fact()
+        self.facts = (self._file, self._data)
 
     def want(self, facts: Facts) -> Want:
         return ABSENT
 
     def have(self, facts: Facts) -> Want:
         """With `--host` they stay, because the other hosts may still log in as one."""
-        files = (facts.get_or_none(self._file, name) for name in self._context.topology.voters)
-        done = self._context.scope.is_limited or any(file and file.text == self._user for file in files)
+        if self._context.scope.is_limited:
+            return ABSENT
+        members = [name for name in self._context.topology.voters if facts.get_or_none(self._data, name)]
+        if not members:
+            raise NotKnown("etcd's data was not found on any db host")
+        files = (facts.get_or_none(self._file, name) for name in members)
+        done = any(file and file.text == self._user for file in files)
         return ABSENT if done else {"users": "not checked"}
 
     def fix(self, runtime: Runtime, change: Change) -> None:
