@@ -181,7 +181,7 @@ def stages(context: Context) -> Sequence[Stage]:
             "every node",
             tuple(Placed(name, pgvector_version_probe(context, name)) for name in context.topology.current),
         ),
-        _vector_query_stage(context),
+        Stage("vector query", vector_query_probes(context)),
     )
 
 
@@ -205,13 +205,14 @@ def pgvector_version_probe(context: Context, host: str) -> Probe:
     return Probe(f"vector {version} here", wanted, read_state, [(host, fact)], deadline=REPLAY_DEADLINE)
 
 
-def _vector_query_stage(context: Context) -> Stage:
-    """It needs the application's password."""
-    proxies = [] if is_verifier(context.credentials.app_password) else context.proxy_names
-    return Stage("vector query", tuple(Placed(name, vector_query_probe(context, name)) for name in proxies))
+def vector_query_probes(context: Context) -> tuple[Placed, ...]:
+    """Return a probe for each proxy, or none if the application's password is unknown."""
+    if is_verifier(context.credentials.app_password):
+        return ()
+    return tuple(Placed(name, _vector_query_probe(context, name)) for name in context.proxy_names)
 
 
-def vector_query_probe(context: Context, proxy: str) -> Probe:
+def _vector_query_probe(context: Context, proxy: str) -> Probe:
     """Return the probe that the application can compute a vector distance through this proxy's PgBouncer."""
     login = context.application_login(context.inventory.ports.pgbouncer)
     fact = RowsFact(login, "vector", VECTOR_DISTANCE_QUERY, pooled=True, live=True)

@@ -25,7 +25,7 @@ from kbpg.services.pooled_login import pooled_login
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.steps.resources.probe import Probe
 from kbpg.steps.s03_haproxy import primary_route_probe
-from kbpg.steps.s05_pgvector import pgvector_version_probe, vector_query_probe
+from kbpg.steps.s05_pgvector import pgvector_version_probe, vector_query_probes
 
 SETTLE_DEADLINE = 30.0
 """Seconds for the cluster to settle after a change, such as for a replica to catch up or a node's view to refresh."""
@@ -49,9 +49,9 @@ def stages(context: Context) -> Sequence[Stage]:
         if name in names
     ]
     proxies = [
-        Placed(name, check(context, name))
-        for name in context.proxy_names
-        for check in (primary_route_probe, vector_query_probe, _read_only_query_probe)
+        *(Placed(name, primary_route_probe(context, name)) for name in context.proxy_names),
+        *vector_query_probes(context),
+        *(Placed(name, _read_only_query_probe(context, name)) for name in context.proxy_names),
     ]
     return (Stage("checks", (*(Placed(CLUSTER, check) for check in cluster), *nodes, *proxies)),)
 

@@ -15,6 +15,7 @@ from kbpg.common.secret import Secret
 from kbpg.credentials import scram
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.context import Context
+from kbpg.engine.facts import SqlFact
 from kbpg.engine.model import ABSENT, Change, Placed
 from kbpg.services.patroni import ClusterFact, Member, NodeFact, NodeStatus, StreamingReplica
 from kbpg.services.quorum import ConsensusMember
@@ -280,6 +281,24 @@ def test_roles_that_do_not_log_in_need_no_password() -> None:
     roles(answers)["group"] = {"login": False, "verifier": None}
     probe = next(p for (_, _, id), p in PROBES.items() if id == "probe:roles use SCRAM")
     assert check(probe, answers).change is None
+
+
+def test_no_step_logs_in_with_a_verifier() -> None:
+    """`kbpg recover` stores the application's verifier in place of its password."""
+
+    def users(given: Context) -> set[str]:
+        return {
+            fact.login.user
+            for step in ALL_STEPS
+            for stage in step.stages(given)
+            for item in stage.items
+            for _, fact in item.resource.required_facts(item.place, given)
+            if isinstance(fact, SqlFact)
+        }
+
+    verifier = Secret(scram.make_verifier(CREDENTIALS.app_password))
+    recovered = replace(CONTEXT, credentials=replace(CREDENTIALS, app_password=verifier))
+    assert users(CONTEXT) - users(recovered) == {"kb_app"}
 
 
 def test_parallel_index_builds_are_off_only_where_they_are_dangerous() -> None:
