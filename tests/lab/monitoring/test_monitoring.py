@@ -139,8 +139,11 @@ def status_and_diagnose_name_the_causes(cluster, primary, stopped):
 def validate_fails_only_the_affected_checks(cluster, stopped):
     checks = {each["id"]: each for each in cluster.json("validate", code=1)["checks"]}
     assert stopped in checks["rest"]["summary"]
-    for name in ("nodes", "streaming", "raft", "haproxy", "haproxy-port", "replicated"):
+    for name in ("nodes", "streaming", "haproxy", "haproxy-port", "replicated"):
         assert checks[name]["outcome"] == "failed", checks[name]
+    # Raft stops with Patroni, but etcd has its own container
+    quorum_outcome = "failed" if cluster.settings["consensus"] == "raft" else "passed"
+    assert checks["raft"]["outcome"] == quorum_outcome, checks["raft"]
     # PgBouncer falls back to the other proxy's HAProxy
     for name in ("leader", "connect-app-pooled", "write-pooled", "vector", "cancel", "removed"):
         assert checks[name]["outcome"] == "passed", checks[name]
