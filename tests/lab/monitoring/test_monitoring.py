@@ -142,7 +142,7 @@ def validate_fails_only_the_affected_checks(cluster, stopped):
     for name in ("nodes", "streaming", "haproxy", "haproxy-port", "replicated"):
         assert checks[name]["outcome"] == "failed", checks[name]
     # Raft stops with Patroni, but etcd has its own container
-    quorum_outcome = "failed" if cluster.settings["consensus"] == "raft" else "passed"
+    quorum_outcome = "passed" if cluster.settings.get("consensus") == "etcd" else "failed"
     assert checks["raft"]["outcome"] == quorum_outcome, checks["raft"]
     # PgBouncer falls back to the other proxy's HAProxy
     for name in ("leader", "connect-app-pooled", "write-pooled", "vector", "cancel", "removed"):
