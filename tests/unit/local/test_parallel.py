@@ -15,6 +15,8 @@ from kbpg.common import parallel
 from kbpg.common.parallel import join_tasks, parallel_map, run_in_background
 
 SOURCE = Path(parallel.__file__).parents[1]
+HOST_CODE = ("on_host", "templates")
+"""A wheel has the templates inside the package."""
 STARTERS = {"Thread", "Timer", "ThreadPool", "ThreadPoolExecutor", "ProcessPoolExecutor", "start_new_thread"}
 
 
@@ -34,8 +36,9 @@ def starts_threads(source):
 
 
 def test_only_one_module_starts_threads_on_the_controller():
-    files = (path for path in SOURCE.rglob("*.py") if not path.is_relative_to(SOURCE / "on_host"))
-    found = [str(path.relative_to(SOURCE)) for path in files if starts_threads(path.read_text())]
+    modules = (path.relative_to(SOURCE) for path in SOURCE.rglob("*.py"))
+    on_controller = (path for path in modules if path.parts[0] not in HOST_CODE)
+    found = [str(path) for path in on_controller if starts_threads((SOURCE / path).read_text())]
     assert found == ["common/parallel.py"]
 
 
