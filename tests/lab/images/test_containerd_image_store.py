@@ -10,7 +10,7 @@ from tests.lab.harness import DB
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.session import read_context
 from kbpg.engine.options import Options
-from kbpg.steps.images import HAPROXY_IMAGE, patroni_image
+from kbpg.steps.images import ETCD_IMAGE, HAPROXY_IMAGE, patroni_image
 
 BUILDER, _, CLASSIC = DB
 DATA_ROOT = "/var/lib/docker/image-store-test"
@@ -42,9 +42,18 @@ def hosts(bare):
 def base_image_script(name, installed, skipped_programs):
     """Lab hosts cannot download packages, so this base image has them, and root's installers do nothing."""
     stubs = f"mkdir -m 700 /stubs; for each in {skipped_programs}; do ln -s /bin/true /stubs/$each; done"
+    changes = f"{stubs}; mkdir /etcd"  # where pip would install Patroni's etcd client
     return f"""set -e
-        docker run --name base --network none --user 0 {installed} sh -c {shlex.quote(stubs)}
+        docker run --name base --network none --user 0 {installed} sh -c {shlex.quote(changes)}
         docker commit -c 'ENV PATH=/stubs:$PATH' base {name}
+        docker rm base"""
+
+
+def add_etcd_script(name):
+    return f"""set -e
+        docker create --name base {name}
+        docker run --rm --network none {ETCD_IMAGE} tar -c -C /usr/bin etcd etcdctl | docker cp - base:/usr/bin
+        docker commit base {name}
         docker rm base"""
 
 
@@ -56,6 +65,8 @@ def create_base_images(hosts):
     hosts.sh(BUILDER, base_image_script(bases.python, patroni_image(context).name, for_patroni))
     hosts.sh(BUILDER, f"docker tag {bases.python} {bases.pgvector}")
     hosts.sh(BUILDER, base_image_script(bases.debian, HAPROXY_IMAGE, for_proxies))
+    if hosts.settings.get("consensus") == "etcd":
+        hosts.sh(BUILDER, add_etcd_script(bases.debian))
 
 
 def running_revision(hosts):

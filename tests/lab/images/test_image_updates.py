@@ -22,12 +22,14 @@ def test_a_killed_update_is_finished_and_can_be_rolled_back(cluster):
     cluster.edit(maintenance={"days": [f"{now:%a}".lower()], "start": f"{now:%H:%M}", "tasks": ["images"]})
     cluster.apply()
     inventory = cluster.inventory.read_text()
+    # Patroni is updated first, then etcd, then the proxies
+    proxy_rollout = 3 if cluster.settings.get("consensus") == "etcd" else 2
 
     with package_repository(cluster, bases=("pgvector", "debian")) as repository:
         original = repository.installed_version(DB[0])
         version = repository.publish_update()
         with writing(cluster):
-            cluster.interrupt("image-update.record:2", *RUN)
+            cluster.interrupt(f"image-update.record:{proxy_rollout}", *RUN)
         unrecorded = cluster.changed(cluster.kbpg("plan", "--json"))
         assert {place for place, resource in unrecorded if resource.startswith("container:")} == set(PROXIES)
 
