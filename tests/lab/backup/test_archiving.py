@@ -8,6 +8,26 @@ from tests.lab.harness import DB
 
 pytestmark = [pytest.mark.layout("backup"), pytest.mark.keeps_cluster]
 
+KILL_POSTMASTER = """docker exec patroni sh -c 'kill -KILL $(head -1 "$PGDATA/postmaster.pid")'"""
+
+
+def alter_system(change):
+    commands = f"-c 'alter system {change}' -c 'select pg_reload_conf()'"
+    return f"docker exec -u 999 patroni psql -X -U kb_admin -d postgres {commands}"
+
+
+def await_synchronous_standby(cluster, name):
+    def is_synchronous():
+        members = cluster.rest(name, "/cluster")["members"]
+        return any(
+            each["name"] == name
+            and each["role"] in ("sync_standby", "quorum_standby")
+            and each["state"] == "streaming"
+            for each in members
+        )
+
+    until(is_synchronous, 120, f"{name} to be a synchronous standby")
+
 
 def in_window(listing, target):
     parse = datetime.fromisoformat
@@ -53,6 +73,31 @@ def test_a_replica_catches_up_from_the_archive(cluster):
         cluster.insert(table, 3)
 
     cluster.assert_rows_on_every_node(table, [1, 2, 3])
+    assert cluster.sh(replica, identity) == before, "the replica was cloned again"
+
+
+def test_a_replica_catches_up_after_two_failovers_in_one_segment(cluster):
+    table = cluster.create_table(1)
+    other, replica = cluster.replicas()
+    survivors = (cluster.leader(), other)
+    identity = f"stat -c '%i %w' {DATA}/pgdata/PG_VERSION"
+    before = cluster.sh(replica, identity)
+    no_switches = cluster.fault(
+        alter_system("set archive_timeout = 0"), alter_system("reset archive_timeout"), *survivors
+    )
+    with cluster.stopped(replica, "patroni"), no_switches:
+        segment = cluster.archive()
+        for primary, successor in (survivors, reversed(survivors)):
+            await_synchronous_standby(cluster, successor)
+            cluster.sh(primary, KILL_POSTMASTER)
+            cluster.await_primary(other_than=primary)
+        cluster.insert(table, 2)
+        last = cluster.switch_wal()
+        timeline = int(last[:8], 16)
+        assert timeline == int(segment[:8], 16) + 2
+        assert cluster.exists(survivors[0], f"{WAL}/{timeline - 1:08X}{last[8:]}.partial")
+
+    cluster.assert_rows_on_every_node(table, [1, 2])
     assert cluster.sh(replica, identity) == before, "the replica was cloned again"
 
 

@@ -7,10 +7,10 @@ every promotion would wait for the repository, and a replica could follow an aba
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from itertools import takewhile
+from itertools import pairwise, takewhile
 
 from kbpg.common.durable import fsync
 from kbpg.common.wal import (
@@ -18,6 +18,7 @@ from kbpg.common.wal import (
     History,
     history_name,
     parse_lsn,
+    segment_name,
     segment_number,
     timeline_of,
 )
@@ -40,7 +41,7 @@ def fetch_removed_wal(status: cluster.LocalStatus | None) -> bool:
     if (status and status.timeline) or not _is_standby_running() or not (primary := cluster.primary()):
         return False
     with cluster.connect(primary["host"]) as connection:
-        current, on_primary, size = connection.execute(_PRIMARY_WAL).fetchall()[0]
+        current, files, size = connection.execute(_PRIMARY_WAL).fetchall()[0]
         path = f"pg_wal/{history_name(timeline_of(current))}"
         text = connection.execute("select pg_read_file(%s, true)", (path,)).fetchall()[0][0]
     history = History.parse(timeline_of(current), text or "")
@@ -50,6 +51,7 @@ def fetch_removed_wal(status: cluster.LocalStatus | None) -> bool:
     stanza = host.own_stanza()
     wal = host.DATA / "pg_wal"
     replay_lsn = status.lsn if status else _replay_lsn_from_patroni()
+    on_primary = _streamable_files(files, history, replay_lsn or redo, size)
     # The last local segment is usually incomplete, so it is fetched again
     last = replayed = (replay_lsn or redo) // size
     while contains_named_segment(wal / history.segment(last + 1, size), stanza):
@@ -65,6 +67,20 @@ def fetch_removed_wal(status: cluster.LocalStatus | None) -> bool:
     # One more than the primary lacks: streaming resumes at the start of the segment with the last record
     names = names[: sum(name not in on_primary for name in names) + 1]
     return _fetch_segments_into_pg_wal(names) > 1 or last > replayed
+
+
+def _streamable_files(files: Collection[str], history: History, lsn: int, size: int) -> set[str]:
+    """Return the primary's WAL files that a replica at `lsn` can use to catch up by streaming.
+
+    The primary sends the end of a timeline from the next timeline's file. If that timeline has ended in the same
+    segment, the promotion has renamed its file to .partial, and streaming cannot get past this segment.
+    """
+    streamable = set(files)
+    for fork, following in pairwise(history.forks):
+        number = fork.lsn // size
+        if lsn < fork.lsn and segment_name(following.timeline, number, size) not in files:
+            streamable -= {history.segment(each, size) for each in range(lsn // size, number + 1)}
+    return streamable
 
 
 def _replay_lsn_from_patroni() -> int | None:
