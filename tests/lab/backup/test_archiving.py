@@ -86,7 +86,7 @@ def test_a_replica_catches_up_after_two_failovers_in_one_segment(cluster):
         alter_system("set archive_timeout = 0"), alter_system("reset archive_timeout"), *survivors
     )
     with cluster.stopped(replica, "patroni"), no_switches:
-        segment = cluster.archive()
+        segment = cluster.switch_wal()
         for primary, successor in (survivors, reversed(survivors)):
             await_synchronous_standby(cluster, successor)
             cluster.sh(primary, KILL_POSTMASTER)
