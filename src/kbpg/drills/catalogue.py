@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from kbpg.cluster.replicas import list_switchover_candidates
 from kbpg.cluster.switchover import switchover
@@ -99,7 +100,14 @@ POLL_INTERVAL = 0.5
 def set_up_disk_full_drill(ground: DrillCluster, target: str) -> None:
     """Move the target's data to a small file system, and switch over to it. Raises `KbpgError`."""
     ground.say(f"moving {target} to a small file system and making it the primary")
-    ground.links.call_on_host(target, lambda host: host_faults.move_data_to_small_disk(ground.context, host))
+    # The target's rewind waits until it has space for all WAL of the next primary
+    read_wal_mib = partial(host_faults.read_wal_mib, ground.context)
+    rewind_mib = max(
+        ground.links.call_on_host(name, read_wal_mib) for name in ground.context.topology.promotable
+    )
+    ground.links.call_on_host(
+        target, lambda host: host_faults.move_data_to_small_disk(ground.context, host, rewind_mib)
+    )
     wait_until_healthy(ground)
     _wait_until_promotable(ground, target)
     switchover(ground.runtime, leaving=ground.current_primary(), to=target)

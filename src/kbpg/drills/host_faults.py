@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 
-from kbpg.common.errors import KbpgError, NotConverged, UsageError
+from kbpg.common.errors import HostError, KbpgError, NotConverged, UsageError
 from kbpg.common.local import load_host_script
 from kbpg.common.parallel import parallel_map
 from kbpg.common.wait import Poll
@@ -135,7 +135,7 @@ def _start_bulk_load(ground: DrillCluster, host: Writer) -> None:
 
 
 SMALL_DISK_FREE_MIB = 256
-"""Free MiB on the small file system before it is filled."""
+"""Free MiB on the small file system before it is filled, besides the space for a rewind."""
 DISK_TIMEOUT = 300.0
 """Seconds to copy the data directory."""
 
@@ -150,9 +150,20 @@ docker start "$patroni" >/dev/null
 _UNMOUNT_SMALL_DISK_SCRIPT = load_host_script("unmount-small-disk.sh")
 
 
-def move_data_to_small_disk(context: Context, host: Writer) -> None:
+def read_wal_mib(context: Context, host: Writer) -> int:
+    """Return the size of a node's pg_wal. Raises `HostError`."""
+    # du fails if PostgreSQL renames a file meanwhile, but still prints the total
+    output = host.run(["du", "-sm", f"{host_paths(context).pgdata}/pg_wal/"], check=False).stdout
+    size = output.partition("\t")[0]
+    if not size.isdecimal():
+        raise HostError(host.name, "could not read the size of pg_wal")
+    return int(size)
+
+
+def move_data_to_small_disk(context: Context, host: Writer, rewind_mib: int) -> None:
     """Restart a replica on a copy of its data on a small file system. Raises `HostError`."""
-    words = (host_paths(context).data_mount, str(SMALL_DISK_FREE_MIB), PATRONI, str(PATRONI_STOP_TIMEOUT))
+    free_mib = SMALL_DISK_FREE_MIB + rewind_mib
+    words = (host_paths(context).data_mount, str(free_mib), PATRONI, str(PATRONI_STOP_TIMEOUT))
     host.run(["sh", "-c", _MOUNT_SMALL_DISK_SCRIPT, "kbpg-drill", *words], timeout=DISK_TIMEOUT)
 
 
