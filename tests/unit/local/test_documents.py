@@ -14,6 +14,8 @@ from kbpg.cli.app import help_sections
 ROOT = Path(__file__).parents[3]
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
 
+FORMERLY_PRINTED = {"docs/operations.md#checksum-failure", "docs/restore.md"}
+
 
 @cache
 def anchors(document: Path) -> set[str]:
@@ -21,6 +23,11 @@ def anchors(document: Path) -> set[str]:
     text = re.sub(r"^ *```.*?^ *```", "", document.read_text(), flags=re.MULTILINE | re.DOTALL)
     titles = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
     return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
+
+
+def resolves(target: str) -> bool:
+    path, _, anchor = target.partition("#")
+    return (ROOT / path).exists() and (not anchor or anchor in anchors(ROOT / path))
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
@@ -34,6 +41,15 @@ def test_every_link_leads_somewhere(document: Path) -> None:
         if not found.exists() or (anchor and anchor not in anchors(found)):
             broken.append(target)
     assert broken == []
+
+
+def test_every_page_that_kbpg_prints_or_has_printed_exists() -> None:
+    sources = [*ROOT.glob("src/**/*.py"), *ROOT.glob("templates/**/*.j2"), ROOT / "inventory.yaml"]
+    printed = {
+        found for path in sources for found in re.findall(r"docs/[\w/-]+\.md(?:#[\w-]+)?", path.read_text())
+    }
+    assert printed
+    assert sorted(target for target in printed | FORMERLY_PRINTED if not resolves(target)) == []
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))

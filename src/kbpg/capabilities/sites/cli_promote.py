@@ -89,7 +89,8 @@ def _confirm_promotion(
     if state.rejoining:
         raise Refused(
             f"kbpg site rejoin has begun to move the data of site {own.name}",
-            hint="if the other site is lost too, restore from the backups: docs/restore.md",
+            hint="if the other site is lost too, restore from the backups: "
+            "docs/disaster-recovery.md#restore-onto-empty-hosts",
         )
     if state.releasing and any(each.leader for each in other.reports().values()):
         raise Refused(
