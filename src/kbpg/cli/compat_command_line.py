@@ -1,6 +1,6 @@
-"""Translate the spellings of 76ffc42 to 98a6183b, such as `restore --undo`, before the command line is parsed.
+"""Translate the spellings of kbpg 0.1 to 0.4, such as `restore --undo`, before the command line is parsed.
 
-bced4ff0 accepts them too. The commands themselves define only the current spellings, so the help and shell completion
+kbpg 0.5 accepts them too. The commands themselves define only the current spellings, so the help and shell completion
 show no others. `--limit` may precede the command's name, and is therefore a hidden global option (`cli/options.py`).
 """
 

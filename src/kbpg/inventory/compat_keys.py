@@ -1,4 +1,4 @@
-"""Accept the names that inventory keys had in 1d8b9d5, as every release since has done."""
+"""Accept the names that inventory keys had in kbpg 0.2, as every release since has done."""
 
 from kbpg.inventory.document import InventoryProblem, Node
 

@@ -1,4 +1,4 @@
-"""Understand the backup agents of 1d8b9d5 to bced4ff0, which stay on their hosts until `apply-all` replaces them."""
+"""Understand the backup agents of kbpg 0.2 to 0.5, which stay on their hosts until `apply-all` replaces them."""
 
 import re
 
@@ -9,20 +9,20 @@ from kbpg.on_host.protocol import UNKNOWN_COMMAND, Failure, Reply, Request
 from kbpg.services.agent_client import AgentClient, AgentFailed
 
 LAUNCHER_ENTRY_POINT = "kbpg/backup/agent/commands.py"
-"""The module in agent.zip that the launchers of 60160ab to bced4ff0 import. The two files are replaced separately,
+"""The module in agent.zip that the launchers of kbpg 0.3 to 0.5 import. The two files are replaced separately,
 so the current launcher imports it too."""
 NO_LARGE_OBJECTS_WARNING = (
     "warning: the hosts' backup agent is outdated, and restored no large objects; "
     "if the rows refer to any, run kbpg apply-all and restore again"
 )
-"""For a table or schema that an agent up to bced4ff0 has restored."""
+"""For a table or schema that an agent up to kbpg 0.5 has restored."""
 
 
 class AnyReleaseAgentClient(AgentClient):
     """Asks for `apply-all` if the agent lacks a command, or its reply lacks a field."""
 
     def handle_missing_reply(self, request: Request[Reply], output: Output) -> Reply:
-        """Up to 98a6183b, an agent prints nothing for None, and reports a failure only on standard error.
+        """Up to kbpg 0.4, an agent prints nothing for None, and reports a failure only on standard error.
 
         With any agent, that is also where Docker reports a stopped container.
         """
@@ -35,7 +35,7 @@ class AnyReleaseAgentClient(AgentClient):
         raise self.failure_error(Failure(message))
 
     def failure_error(self, failure: Failure) -> AgentFailed:
-        """Up to 60160ab, an agent reports an `OSError` as Python prints it."""
+        """Up to kbpg 0.3, an agent reports an `OSError` as Python prints it."""
         file_error = r"\[Errno \d+\] ([^:]+): '([^']*)'( -> '[^']*')?"
         message = re.sub(file_error, r'could not access "\2": \1', failure.message)
         message = re.sub(r"\[Errno -?\d+\] ", "", message)

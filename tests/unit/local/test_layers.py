@@ -40,7 +40,6 @@ LAYERS = (
     "__main__",
 )
 """Lowest first. A layer imports only itself and the layers below it."""
-RELEASES = ("76ffc42", "1d8b9d5", "60160ab", "98a6183b", "bced4ff0")
 MODULES = {
     ".".join(path.relative_to(SOURCE.parent).with_suffix("").parts).removesuffix(".__init__"): path
     for path in SOURCE.rglob("*.py")
@@ -104,7 +103,7 @@ def test_each_compat_module_names_a_release_that_needs_it():
     assert COMPAT
     for module in COMPAT:
         docstring = ast.get_docstring(ast.parse(MODULES[module].read_text(encoding="utf-8"))) or ""
-        assert any(release in docstring for release in RELEASES), module
+        assert re.search(r"kbpg \d+\.\d+", docstring), module
 
 
 def test_there_are_no_import_cycles():

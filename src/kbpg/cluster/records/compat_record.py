@@ -1,4 +1,4 @@
-"""The record of applied inventories: 76ffc42 to 60160ab kept none, and 98a6183b redacted less."""
+"""The record of applied inventories: kbpg 0.1 to 0.3 kept none, and kbpg 0.4 redacted less."""
 
 from kbpg.cluster.records.applied import AppliedRecord
 from kbpg.cluster.records.snapshot import COMMENT, COMMENTED_VARIABLE, Settings, may_be_secret, take_snapshot
@@ -10,7 +10,7 @@ def predates_record(key: str, value: str | None) -> bool:
 
 
 def redact_revisions(record: AppliedRecord) -> None:
-    """Redact the build arguments that 98a6183b recorded in plain text."""
+    """Redact the build arguments that kbpg 0.4 recorded in plain text."""
     for index, each in enumerate(record.revisions):
         if _may_expose_secret(each.text, each.settings) and each.is_yaml:
             clean = take_snapshot(each.text, record.fingerprint, each.shared_text)

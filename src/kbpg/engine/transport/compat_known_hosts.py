@@ -1,4 +1,4 @@
-"""Find the host keys that 76ffc42 saved. Unlike ssh, it added the port to a `HostKeyAlias`."""
+"""Find the host keys that kbpg 0.1 saved. Unlike ssh, it added the port to a `HostKeyAlias`."""
 
 
 def former_key_name(key_alias: str | None, port: int) -> str | None:

@@ -1,4 +1,4 @@
-"""Remove the scripts that 76ffc42 to 98a6183b installed next to Patroni's configuration, in place of node.zip."""
+"""Remove the scripts that kbpg 0.1 to 0.4 installed next to Patroni's configuration, in place of node.zip."""
 
 from __future__ import annotations
 
