@@ -1,4 +1,7 @@
-"""Drop five of Wagtail's indexes, and measure every index that `kbpg advise` proposes. See docs/benchmarks.md."""
+"""Drop five of Wagtail's indexes, and measure every index that `kbpg advise` proposes.
+
+KBPG_APPLICATIONS names a virtual environment with wagtail and psycopg2.
+"""
 
 import json
 import os

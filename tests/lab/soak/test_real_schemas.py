@@ -1,4 +1,8 @@
-"""Upgrade, undo and import other projects' databases, and compare them with pg_dump. See docs/benchmarks.md."""
+"""Upgrade, undo and import other projects' databases, and compare them with pg_dump.
+
+KBPG_APPLICATIONS names a virtual environment with wagtail, matrix-synapse and psycopg2. KBPG_REGRESSION_SUITE names
+PostgreSQL 17.10's src/test/regress, with pg_regress and its three libraries built.
+"""
 
 import json
 import os

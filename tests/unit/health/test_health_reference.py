@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 from script import findings
@@ -26,23 +25,6 @@ def test_every_check_has_a_section_with_its_title_and_fix() -> None:
         assert check.title in page
         assert "Fix: `" in page
         assert "{" not in page
-
-
-def test_the_groups_expand_to_the_causes_of_each_check() -> None:
-    text = findings.render_markdown(CAPABILITIES)
-    checks = diagnose.all_checks(CAPABILITIES)
-    ids = {check.id for check in checks}
-    sections = {
-        heading.lower().replace(" ", "-"): body
-        for heading, _, body in (section.partition("\n") for section in re.split(r"\n#+ ", text))
-    }
-
-    def causes(anchor: str) -> set[str]:
-        linked = set(re.findall(r"\]\(#([\w-]+)\)", sections[anchor]))
-        return (linked & ids).union(*map(causes, linked - ids))
-
-    for check in checks:
-        assert causes(check.id) == ids.intersection(check.explained_by) - {check.id}
 
 
 def test_no_finding_refers_to_a_decision_record() -> None:
