@@ -266,6 +266,18 @@ def test_no_backup_builds_on_a_damaged_one_and_the_intact_one_does_not_expire(st
     assert backups.expire(REPO, keep_full=1) == []
 
 
+@pytest.mark.parametrize(("failed", "kind"), [("b1", "incr"), ("b3", "full"), ("b5", "full")])
+def test_no_backup_builds_on_one_that_failed_its_restore_test(storage, monkeypatch, failed, kind):
+    kinds = []
+    monkeypatch.setattr(backups, "_run_backup", lambda repo, kind, progress: kinds.append(kind))
+    monkeypatch.setattr(backups, "apply_retention", lambda repo, before: [])
+    storage.backups = [
+        replace(each, damaged="a page") if each.label == failed else each for each in storage.backups
+    ]
+    backups.take_backup(REPO, "incr")
+    assert kinds == [kind]
+
+
 @pytest.mark.parametrize(
     ("part", "change", "lost"),
     [

@@ -14,7 +14,7 @@ from kbpg.on_host.backup.backup_watch import WAIT_OPTION, BackupWatch
 from kbpg.on_host.backup.catalog import SOURCE_REPLICA, SeenBackup
 from kbpg.on_host.backup.recovery import Progress
 from kbpg.on_host.backup.repository import Repo, page_error_options, run_pgbackrest, run_with_progress
-from kbpg.on_host.backup.schedule import full_backups_to_keep
+from kbpg.on_host.backup.schedule import full_backups_to_keep, needs_full_backup
 from kbpg.on_host.backup.spool import local_history, ready_files
 from kbpg.on_host.backup.verification import verified_backups
 from kbpg.on_host.protocol import AgentError
@@ -45,7 +45,7 @@ def take_backup(repo: Repo, kind: str, progress: Progress = lambda phase, percen
     """Take a `full` or `incr` backup, apply the retention policy, and return the backup."""
     _ensure_stanza(repo)
     with _hold_backup_lock():
-        if kind != "full" and any(each.incomplete for each in verified_backups(repo)[-1:]):
+        if kind != "full" and needs_full_backup(verified_backups(repo)):
             kind = "full"
         if not _back_up_from_replica(repo, kind, progress):
             _run_backup(repo, kind, progress)

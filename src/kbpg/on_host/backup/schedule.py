@@ -35,9 +35,16 @@ def backup_due(
         return "full"
     if backups[-1].started >= last_scheduled_time(settings.at, now) and not urgent:
         return None
-    damaged = any(each.damaged for each in backups[backups.index(full[-1]) :])
     expired = now - full[-1].started > timedelta(seconds=settings.full_every) - FULL_BACKUP_TOLERANCE
-    return "full" if damaged or expired else "incr"
+    return "full" if expired or needs_full_backup(backups) else "incr"
+
+
+def needs_full_backup(backups: Sequence[SeenBackup]) -> bool:
+    """Return whether an incremental backup would depend on one that has lost files or failed its restore test."""
+    if not backups:
+        return False
+    last_full = max((index for index, each in enumerate(backups) if each.kind == "full"), default=0)
+    return bool(backups[-1].incomplete) or any(each.damaged for each in backups[last_full:])
 
 
 def restore_test_due(backups: Sequence[SeenBackup], settings: AgentSettings, now: datetime) -> bool:
