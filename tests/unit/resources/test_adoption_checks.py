@@ -21,6 +21,7 @@ from kbpg.steps.resources.adoption import (
     mount_sources,
     to_host_path,
 )
+from kbpg.steps.resources.databases import databases_fact
 from kbpg.steps.resources.files import DataDirectory, DataDirectoryFact
 
 Break = Callable[[Scenario], None]
@@ -130,6 +131,11 @@ def md5(scenario: Scenario) -> None:
     scenario.role("replicator", verifier="md5" + "0" * 32)
 
 
+def latin1(scenario: Scenario) -> None:
+    rows = [(name, "LATIN1", True, [], "kb_admin", "C") for name in ("keybuzz", "not_in_the_inventory")]
+    scenario.report("db-1", databases_fact(scenario.context), tuple(rows))
+
+
 def leaderless(scenario: Scenario) -> None:
     scenario.change("db-1", scenario.ask.node, role="replica")
 
@@ -153,6 +159,7 @@ def leaderless(scenario: Scenario) -> None:
         (other_superuser_password, "could not log in to db-1 as kb_admin with the credentials file"),
         (other_app_password, "POSTGRES_APP_PASS in the credentials file is not kb_app's password"),
         (md5, "replicator: passwords are stored as MD5"),
+        (latin1, "database keybuzz has the encoding LATIN1"),
         (leaderless, "could not find its primary"),
     ],
 )  # fmt: skip

@@ -29,6 +29,7 @@ from kbpg.services.patroni import (
 )
 from kbpg.services.raft import RaftFact
 from kbpg.services.sql_facts import RolesFact, RowsFact
+from kbpg.steps.resources.databases import databases_fact
 from kbpg.steps.resources.files import DataDirectoryFact, ListingFact
 from kbpg.steps.resources.identity import NOT_RECORDED, HostClaim, is_adoption_in_progress
 from kbpg.steps.resources.patroni import is_primary
@@ -63,6 +64,7 @@ class AdoptionCheck:
         self._node_fact = NodeFact(ports.patroni)
         self._raft_fact = RaftFact(ports.raft, context.credentials.raft_password)
         self._roles_fact = RolesFact(login)
+        self._databases_fact = databases_fact(context)
         self._hba_rules_fact = RowsFact(login, "pg_hba.conf rules", _HBA_RULES_QUERY)
         query = "select setting from pg_catalog.pg_settings where name = 'data_directory'"
         self._data_directory_setting_fact = RowsFact(login, "data directory", query)
@@ -75,6 +77,7 @@ class AdoptionCheck:
             self._node_fact,
             self._raft_fact,
             self._roles_fact,
+            self._databases_fact,
             self._hba_rules_fact,
             self._data_directory_setting_fact,
             self._raft_files_fact,
@@ -165,6 +168,7 @@ class AdoptionCheck:
             if name != leader and name not in streaming:
                 yield f"{name} is not streaming from the primary {leader}"
         yield from self._check_roles(leader, streaming)
+        yield from self._check_encodings(leader)
         for name in self.context.db_names:
             yield from self._check_raft(name)
 
@@ -184,6 +188,12 @@ class AdoptionCheck:
         if old:
             yield f"{', '.join(old)}: passwords are stored as MD5, but kbpg's nodes accept only SCRAM-SHA-256"
         yield from self._check_replication_access(leader, streaming)
+
+    def _check_encodings(self, leader: str) -> Iterator[str]:
+        """Step 05 would reject such a database only after the nodes have been replaced."""
+        for name, encoding, *_ in self.facts.get_or_none(self._databases_fact, leader) or ():
+            if name in self.context.inventory.database_names and encoding != "UTF8":
+                yield f"database {name} has the encoding {encoding}; dump it, and restore it into a UTF8 database"
 
     def _check_replication_access(
         self, leader: str, streaming: Mapping[str, StreamingReplica]
