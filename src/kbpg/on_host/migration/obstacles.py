@@ -194,7 +194,7 @@ def _replication_obstacles(source: Server, database: str) -> Iterator[Obstacle]:
         yield Obstacle("wal-level", "logical replication needs other settings", fix, changes)
     elif changes:
         problem = "comparing the rows needs a second free replication slot"
-        fix = "change this on the source and restart it, or add --skip-checksums to the cutover"
+        fix = "change this on the source and restart it, or add --skip-checksums to import start and cutover"
         yield Obstacle("verification-slot", problem, fix, changes, blocking=False)
     if source.main.value("select pg_is_in_recovery()"):
         yield Obstacle("standby", "the source is a standby", "connect to its primary, or use --offline")
