@@ -137,7 +137,10 @@ def bundles_have_no_secrets(lab, directory, monkeypatch):
     assert not files["missing.txt"]
 
     failures = []
-    for command in re.findall(r"^kbpg (.*)", PAGE.read_text().rpartition("\n## ")[2], re.MULTILINE):
+    section = PAGE.read_text().partition("\n## Test failover and a restore\n")[2].partition("\n## ")[0]
+    commands = re.findall(r"^kbpg (.*)", section, re.MULTILINE)
+    assert commands
+    for command in commands:
         ran = lab.kbpg(*shlex.split(command), "--yes", timeout=600)
         print(f"kbpg {command}: exit {ran.code} after {ran.seconds:.0f} s\n{ran.output}")
         failures += [command] if ran.code else []
