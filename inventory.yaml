@@ -9,8 +9,8 @@
 cluster:
   # Patroni's scope: lower-case letters, digits, _ and -. Cannot be changed after install.
   name: keybuzz
-  # Refuse an outdated inventory, and require a confirmation or --yes to remove hosts, backups or the virtual IP
-  # address, to change the consensus store, or to turn this off (docs/teams.md). Without this key: false.
+  # Require a confirmation for an outdated inventory, and for changes such as removing a host or a backup repository
+  # (docs/teams.md). Without this key: false.
   protect: true
   # Patroni's namespace in the consensus store. kbpg upgrade finish sets it; it cannot be changed by hand.
   #namespace: null
@@ -35,8 +35,8 @@ cluster:
   # A change recreates PgBouncer on one proxy at a time, and its clients have to reconnect.
   #proxy_listen: host
   # Replication mode, which decides whether acknowledged commits survive the loss of the primary:
-  #   quorum  a commit waits for any one replica (any two with five hosts); with no replica left, the primary keeps
-  #           accepting writes and kbpg reports it
+  #   quorum  a commit waits for any one replica (any two with five hosts); with no replica left, writes continue
+  #           while the consensus store has a quorum
   #   strict  the same, but with no replica left, writes stop
   #   off     asynchronous: a failover may lose acknowledged commits
   # Patroni before 4.0 has no quorum commit and uses named synchronous standbys instead (synchronous_mode: true).
@@ -58,7 +58,7 @@ versions:
   pgvector: 0.8.7
   # A version such as 2.60.0 pins it. null: the newest that passes a self-test; image updates move it forward.
   #pgbackrest: null
-  # Python in the Patroni image. Quote it, because YAML reads 3.10 as 3.1.
+  # Python in the Patroni image, 3.11 to 3.14, in quotes.
   #python: "3.12"
 
 # Where Patroni keeps the leader lock: raft, inside Patroni; etcd, in a container on each db host; or external-etcd, in
@@ -74,7 +74,7 @@ versions:
 #   fast      20 s; checks every 0.5 s; the default if this key is omitted
 #   balanced  30 s; checks every second
 #   tolerant  60 s; checks every 2 s; a crashed PostgreSQL gets a minute to restart on the same host
-# docs/inventory.md lists each preset's keys, its predicted recovery times, and the disturbances it tolerates.
+# docs/inventory.md lists each preset's keys and its predicted recovery times.
 # The defaults shown below are those of fast; a key that you set overrides the preset.
 failover: fast
 
@@ -98,7 +98,7 @@ timers:
 
 # TCP ports, 1024 or higher.
 ports:
-  # On the db hosts. Cannot be changed after install.
+  # On the db hosts. The first three cannot be changed after install; do not change etcd's while it is in use.
   #postgresql: 5432
   #patroni: 8008
   #raft: 7000
@@ -122,7 +122,7 @@ ports:
   #alertmanager: 9093
 
 postgresql:
-  # How much of a db host's memory this cluster may use, such as 8GB; null: all of it, or the host's cgroup limit.
+  # Memory from which PostgreSQL's settings are computed, such as 8GB; not a limit. null: the smallest db host's.
   #memory: null
   # Connections PostgreSQL accepts, such as 200, 25 or more; null: computed from PgBouncer's pools.
   #max_connections: null
@@ -147,7 +147,7 @@ postgresql:
   #locale: C.UTF-8
 
 haproxy:
-  # Connections each HAProxy accepts. The host's open file limit (nofile) must be at least twice as high.
+  # Connections each HAProxy accepts. The host's open file limit (nofile) must be over twice as high.
   #max_connections: 5000
   # Connections that bypass PgBouncer, through each proxy. null: what PgBouncer's pools leave free; 0: no limit.
   #max_direct_connections: null
@@ -160,8 +160,7 @@ haproxy:
   # Failed checks before a node is marked down, and successful checks before it is marked up again.
   #check_fall: 2
   #check_rise: 2
-  # Replay lag up to which a replica serves the read-only port. Beyond it, the replica's sessions on that port are
-  # closed.
+  # Replication lag up to which a replica takes new connections on the read-only port.
   #replica_max_lag: 16MB
   # The same limit in seconds; 0: none.
   #replica_max_delay: 25
@@ -190,10 +189,11 @@ pgbouncer:
   #processes: 1
   # Client connections each PgBouncer accepts. null: what the proxy's memory allows, at least 2000.
   #max_client_connections: null
-  # Memory limit of PgBouncer's container: at least 64MB plus 64 kB per client or server connection. Changed without
+  # Memory limit of PgBouncer's container: at least 64MB per process plus 64 kB per connection. Changed without
   # a restart. null: 1GB per process, or more if the connections require it; 0: no limit.
   #memory_limit: null
-  # Server connections per user to the application database, and how many more are opened when clients wait too long.
+  # Server connections from each proxy to the application database, and how many more when clients have waited for 2 s.
+  # These are for one role; all roles together get their sum, and 10 more with superuser_access.
   #pool_size: 50
   #reserve_pool_size: 10
   # Server connections in the application database's read-only pool (keybuzz_ro), for all roles together.
@@ -211,7 +211,7 @@ pgbouncer:
   #   strict  after every transaction, at the cost of a round trip
   #isolation: idle
   # Startup parameters that are accepted but ignored. Any other parameter that transaction pooling cannot preserve is
-  # rejected.
+  # rejected, except that search_path is always ignored before PostgreSQL 18.
   #ignored_parameters: [extra_float_digits, geqo, jit]
 
 # Additional databases and roles. PgBouncer serves each database under its name, and read-only as NAME_ro. Each role
@@ -242,10 +242,10 @@ access:
   # Custom lines for pg_hba.conf, such as ["hostssl all +staff all ldap"].
   #pg_hba: []
 
-# Encryption of all connections (docs/tls.md). `tls: require` is short for mode: require.
+# Encryption of connections (docs/tls.md). `tls: require` is short for mode: require.
 tls:
   # off: TLS is not required, passwords use SCRAM, and data is sent unencrypted;
-  # require: every connection is encrypted and verified.
+  # require: clients and replication must use TLS.
   #mode: require
   # Directory with certificates from your own CA: ca.crt, and NAME.crt and NAME.key for every host and for kbpg;
   # null: kbpg issues them, in pki/ next to the credentials file.
@@ -307,7 +307,8 @@ query_history:
 # such as {days: [sun], start: "04:00", time_zone: Europe/Paris, duration: 3h}; null: none.
 #maintenance: null
 
-# Send all logs to a syslog receiver over TLS (docs/logs.md), such as {receiver: logs.example.com, ca: logs-ca.crt}.
+# Send the services' logs to a syslog receiver over TLS (docs/logs.md), such as
+# {receiver: logs.example.com, ca: logs-ca.crt}.
 #log_shipping: null
 
 # SSH settings for all hosts. A host may override them: ssh: {host: …, port: …, user: …, key: …, jump: …, …}.
@@ -337,13 +338,13 @@ build:
   #on: auto
   # PEM file with the CA certificates that builds trust, for machines behind a TLS-inspecting proxy.
   #ca_bundle: null
-  # Build arguments, such as {http_proxy: "http://proxy.example:3128"}. No secrets: they are visible in the images.
+  # Build arguments, such as {http_proxy: "http://proxy.example:3128"}.
   #args: {}
   # Docker network of the build, such as host; null: Docker's default.
   #network: null
   # Directory of Python wheels to install Patroni from; null: the package index.
   #wheels: null
-  # Additional Debian packages for the Patroni image, such as [pgbackrest]; pin a version with =.
+  # Additional Debian packages for the Patroni image, such as [locales-all]; pin a version with =.
   #packages: []
   # Additional signed apt sources for packages and extensions (docs/extensions.md).
   #apt_sources: []
@@ -364,7 +365,7 @@ build:
 prepare:
   # Whether to install Docker where it is missing (Debian, Ubuntu).
   #install_docker: true
-  # managed: kbpg sets kernel parameters; report: it only checks them.
+  # managed: kbpg sets kernel parameters; report: it neither sets nor checks them.
   #sysctls: managed
   # managed: kbpg sets up time synchronization; report: it only checks the clock.
   #clock: managed

@@ -28,9 +28,9 @@ Failover from an unresponsive primary takes about `ttl`. Longer timers tolerate 
 and virtual machine pauses without a failover: [measurements](benchmarks.md#unnecessary-failovers).
 """
 PREDICTION = """\
-Predicted recovery times follow from these timers alone; `kbpg status` computes them for your inventory. Each is the
-typical gap between two acknowledged writes of a client that connects through PgBouncer. The range in parentheses runs
-from the best to the worst timing of the fault.
+These predictions are for Raft with all patches; `kbpg status` computes them for your inventory. Each is the typical
+gap between two acknowledged writes of a client that connects through PgBouncer. The range in parentheses runs from
+the best to the worst timing of the fault.
 """
 
 
@@ -65,12 +65,8 @@ INTRODUCTION = """\
 
 <!-- Written by `python script/inventory_reference.py`; change the models, not this file. -->
 
-One YAML file describes the desired state of the cluster. `kbpg` reads `inventory.yaml` in the current directory, or
-the file given with `-i PATH`. `cluster`, `db` and `proxies` are required. The file that comes with kbpg lists every
-other key with its default, commented out.
-
-- `kbpg inventory check` reports all errors in the file at once, with line and path, without contacting any host.
-- `kbpg inventory schema` prints its JSON Schema, for editors.
+One YAML file describes the desired state of the cluster: `inventory.yaml` in the current directory, or the file given
+with `-i PATH`. `cluster`, `db` and `proxies` are required. `kbpg inventory check` validates it.
 
 How values are read:
 
@@ -81,9 +77,9 @@ How values are read:
   and `1536M` are the same. Durations are seconds, or `90s`, `30m`, `1.5h`, `1h30m`, `2 days`.
 - A number may be quoted, and may have `_` between its digits. Commas and leading zeros are rejected as ambiguous.
 - `tls: off` and `tls: require` are short for a section with this `mode`.
-- Paths are relative to the inventory's directory; `~/` is expanded.
+- Paths on the controller are relative to the inventory's directory; `~/` is expanded.
 - A boolean may also be written as `yes`, `on`, `no` or `off`. Where text is expected, these words must be quoted, and
-  so must `3.10`, because YAML parsers read them as other types.
+  so must `3.12`, because YAML parsers read them as other types.
 - Values under `postgresql.parameters` are passed to PostgreSQL, with units converted to its spelling: `64M` becomes
   `64MB`, `1h30m` becomes `90min`. `5m` is rejected: it could be minutes or megabytes.
 - Role and database names consist of lower-case letters, digits and `_`: such names mean the same with and
@@ -94,50 +90,41 @@ How values are read:
 RULES = """\
 ## Validation rules
 
-- There must be an odd number of db hosts, and at least one proxy. Names and addresses must be unique, except that a
-  db host may also be a proxy.
+- Host names and addresses must be unique, except that a db host may also be a proxy.
 - Addresses must be IPv4 addresses, not names, because Raft compares them as strings. Loopback, multicast, link-local
   and unspecified addresses are rejected.
-- Patroni requires `loop_wait + 2 * retry_timeout <= ttl`.
-- Ports on the same host must differ: `postgresql`, `patroni`, `raft` and SSH on the db hosts; `primary`,
-  `replicas`, `stats`, `pgbouncer` and SSH on the proxies.
+- Ports on the same host must differ from each other and from its SSH port.
 - A host cannot be named `ca` or `kbpg`, because kbpg already uses certificate files with these names.
-- With `firewall: managed`, a host's SSH port must differ from kbpg's ports on that host, even if SSH uses another
-  address. `allowed_clients` requires `firewall: managed`. It takes networks without host bits, not names, and must
-  not cover all addresses.
+- `allowed_clients` takes networks without host bits, not names, and must not cover all addresses.
 - `load_balancer` must not be one of the hosts. `app_user` must not be the superuser.
-- `fingerprint` is one `SHA256:…` value (43 characters of base64, as `ssh-keygen -lf` prints it on the host) or a
-  list. The host key type is negotiated per connection, so pin all keys, or at least the ed25519 key, which kbpg
-  prefers. With a pinned key, no other key is accepted, even with `--accept-new-host-keys`, and no known_hosts entry
-  is needed. An entry with a different key of the same type, or a revoked key, is still an error.
-- Names under `databases` and `roles` must be unique, and must differ from `cluster.superuser` and from `NAME_ro`,
-  PgBouncer's read-only name for each database. Owners, groups and the objects of grants must be in the inventory.
+- The host key type is negotiated per connection, so list all keys under `ssh.fingerprint`, or at least the ed25519
+  key, which kbpg prefers. A pinned key needs no known_hosts entry, but an entry with a different key of the same
+  type, or a revoked key, is still an error.
+- Names under `databases` and `roles` must be unique. A role cannot be named like `cluster.superuser`, nor a database
+  like `NAME_ro`, PgBouncer's read-only name for another. Owners, groups and the objects of grants must be in the
+  inventory, or predefined.
 - An entry in `databases` may name `cluster.database`, and an entry in `roles` may name `cluster.app_user`, to add to
   their configuration. The application role always owns the application database, whose pool sizes are
   `pgbouncer.pool_size` and `pgbouncer.read_pool_size`.
-- Patroni must be 3.3 (3.3.6 or newer) or 4.x. `synchronous: quorum` needs Patroni 4; with 3.3 it becomes
-  `synchronous_mode: true` with named synchronous standbys, and losing one stalls commits for up to `ttl`.
-- `haproxy.memory_limit`, if set, must be at least 128 MB plus 105 kB for each of `max_connections`.
-  `pgbouncer.memory_limit` must be at least 64 MB plus 64 kB for each client and server connection
-  (`src/kbpg/inventory/rules/proxy_limits.py`). The default is that minimum or 1 GB, whichever is larger.
+- Unless it is 0, `haproxy.memory_limit` must be at least 128 MB plus 105 kB for each of `max_connections`, and
+  `pgbouncer.memory_limit` at least 64 MB per process plus 64 kB for each client and server connection.
 - `max_parallel_maintenance_workers` must stay 0 with pgvector 0.6.0 to 0.8.1 (CVE-2026-3172).
 - A `wal_keep_size` below 16 MB is raised to 16 MB, Patroni's minimum. `maintenance_work_mem` is capped at the memory
   that `shared_buffers` leaves on the smallest db host, because a parallel HNSW index build allocates all of it at
   once. `plan` and `apply-all` report these adjustments. The container's `/dev/shm` is sized for
   `maintenance_work_mem` and `work_mem`, and is at least 8 GB; increasing it recreates the containers one at a time.
-- `backup.repositories` may have one repository of each type, with the keys that the table lists for that type.
-  `backup.keep` must be at least `backup.full_every`. With `backup`, you cannot set `archive_mode`, `archive_command`,
-  `archive_library` or `archive_timeout` under `postgresql.parameters`.
-- `synchronous_commit` must not be `off` or `local`, unless `cluster.synchronous` is `off`.
-- `wal_level` must be `replica` or `logical`; [slots and publications](cdc.md) set it to `logical`. A change restarts
-  every node. Drop all logical slots before changing it back to `replica`.
+- With `backup`, you cannot set `archive_mode`, `archive_command`, `archive_library` or `archive_timeout` under
+  `postgresql.parameters`.
+- `synchronous_commit` must not be `off` or `local` for the cluster, or for the application's role or database, unless
+  `cluster.synchronous` is `off`.
+- `wal_level` must be `replica` or `logical`; [slots and publications](cdc.md) need `logical`.
 """
 
 
 MANAGED = """\
 ## PostgreSQL settings that cannot be set
 
-Any other PostgreSQL setting can be set under `postgresql.parameters`, in lower case.
+These are refused under `postgresql.parameters`. Write the names of other settings in lower case.
 """
 RESERVED = """\
 ## Reserved names
@@ -146,7 +133,7 @@ All names that start with `pg_` are reserved, as are the following.
 
 - roles: {}
 - databases: {}
-- the application role also cannot be `postgres`
+- among the roles, only `cluster.superuser` may be named `postgres`
 """
 
 
@@ -180,7 +167,7 @@ def _render_table(title: str, description: str | None, model: type[Section]) -> 
             lines.append(f"| `{name}` | {_format_default(field)} | {_format_type(field)} | {meaning} |")
         elif model is not Inventory:
             what = "list" if _is_list(field) else "section"
-            lines.append(f"| `{name}` | | {what} | {field.description}: see below |")
+            lines.append(f"| `{name}` | | {what} | {field.description} |")
     return "\n".join([*lines, ""])
 
 

@@ -96,7 +96,7 @@ class Maintenance(Section):
         description="seconds at the end of a window in which nothing starts; allow for one rolling restart",
     )
     tasks: Annotated[tuple[Task, ...], Field(strict=False), _OneOrMore] = Field(
-        TASKS, description="what kbpg does when it is due; required if a restart is an outage"
+        TASKS, description="what kbpg does in a window; required without failover or a second proxy"
     )
 
     @property

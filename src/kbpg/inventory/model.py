@@ -387,7 +387,7 @@ class Inventory(Section):
         None, description="the window for unattended updates (docs/maintenance.md; null: none)"
     )
     log_shipping: LogShipping | None = Field(
-        None, description="sends all logs to a syslog receiver (null: they stay on the hosts)"
+        None, description="sends the services' logs to a syslog receiver (null: they stay on the hosts)"
     )
     site: SiteSettings | None = Field(
         None, description="pairs this cluster with a standby or source at a second site (docs/sites.md)"

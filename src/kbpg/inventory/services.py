@@ -85,14 +85,15 @@ class BuildImages(Section):
     """Overrides for the base images, which are otherwise derived from `versions`."""
 
     python: Image | None = Field(
-        None, description="base of the Patroni image (null: python:PYTHON-slim-trixie)"
+        None, description="source of Python for Patroni and the log shipper (null: python:PYTHON-slim-trixie)"
     )
     pgvector: Image | None = Field(
         None,
-        description="source of PostgreSQL and pgvector (null: pgvector/pgvector:PGVECTOR-pgMAJOR-trixie)",
+        description="base of the Patroni image, with PostgreSQL and pgvector (null: "
+        "pgvector/pgvector:PGVECTOR-pgMAJOR-trixie)",
     )
     debian: Image | None = Field(
-        None, description="base of the HAProxy and PgBouncer images (null: debian:trixie-slim)"
+        None, description="base of the proxy and etcd images (null: debian:trixie-slim)"
     )
 
 
@@ -130,7 +131,7 @@ class Build(Section):
     )
     packages: Annotated[tuple[PackageName, ...], Field(strict=False)] = Field(
         (),
-        description="additional Debian packages for the Patroni image, such as [pgbackrest]; pin a version with =",
+        description="additional Debian packages for the Patroni image, such as [locales-all]; pin a version with =",
     )
     apt_sources: Annotated[tuple[AptSource, ...], Field(strict=False), EmptyList] = Field(
         (), description="additional sources for packages and postgresql.extension_packages"
@@ -164,7 +165,7 @@ class Prepare(Section):
 
     install_docker: bool = Field(True, description="whether to install Docker where it is missing")
     sysctls: ManagedOrReport = Field(
-        "managed", description="managed: kbpg sets kernel parameters; report: it only checks them"
+        "managed", description="managed: kbpg sets kernel parameters; report: it neither sets nor checks them"
     )
     clock: ManagedOrReport = Field(
         "managed", description="managed: kbpg sets up time synchronization; report: it only checks the clock"
@@ -240,10 +241,10 @@ class Cluster(Section):
     )
     synchronous: Synchronous = Field(
         "quorum",
-        description="quorum: a commit waits for any one replica (any two with five hosts); with no replica left, the "
-        "primary keeps accepting writes and kbpg reports it; strict: with no replica left, writes stop; off: "
-        "asynchronous, so a failover may lose acknowledged commits. Patroni before 4.0 has no quorum commit and uses "
-        "named synchronous standbys instead",
+        description="quorum: a commit waits for any one replica (any two with five hosts); with no replica left, "
+        "writes continue while the consensus store has a quorum; strict: with no replica left, writes stop; off: "
+        "asynchronous, so a failover may lose acknowledged commits. Patroni before 4.0 uses named synchronous "
+        "standbys instead of quorum commit, and losing one stalls commits for about `ttl`",
     )
     failsafe_mode: bool = Field(
         False,
@@ -252,8 +253,8 @@ class Cluster(Section):
     )
     protect: bool = Field(
         False,
-        description="whether removing hosts, backups or the virtual IP address, changing the consensus store, and "
-        "turning this off need a confirmation or --yes, and an outdated inventory is refused (docs/teams.md)",
+        description="whether an outdated inventory, and changes such as removing a host or a backup repository, need "
+        "a confirmation (docs/teams.md)",
     )
 
 
@@ -264,7 +265,7 @@ class Versions(Section):
         16,
         description="PostgreSQL major version: 16, 17, 18 or 19; after install, only kbpg upgrade changes it",
     )
-    patroni: Release = Field("4.1.6", description="Patroni version, 3.3.6 or newer")
+    patroni: Release = Field("4.1.6", description="Patroni version, from 3.3.6 to 4.x")
     pgvector: Release = Field(
         "0.8.1", description="pgvector version; the shipped inventory sets a newer one than this default"
     )
@@ -274,7 +275,7 @@ class Versions(Section):
         "cluster keeps until its images are updated; docs/backup.md)",
     )
     python: PythonRelease = Field(
-        "3.12", description="Python version in the Patroni image; quote it, because YAML reads 3.10 as 3.1"
+        "3.12", description="Python version in the Patroni image, 3.11 to 3.14, in quotes"
     )
 
 
@@ -336,8 +337,8 @@ class Ports(Section):
         8008, description="Patroni's REST API on the db hosts; cannot be changed after install"
     )
     raft: Port = Field(7000, description="Raft on the db hosts; cannot be changed after install")
-    etcd: Port = Field(2379, description="etcd for Patroni, on the db hosts; cannot be changed while in use")
-    etcd_peer: Port = Field(2380, description="etcd for its other members; cannot be changed while in use")
+    etcd: Port = Field(2379, description="etcd for Patroni, on the db hosts; do not change it while in use")
+    etcd_peer: Port = Field(2380, description="etcd for its other members; do not change it while in use")
     primary: Port = Field(5432, description="HAProxy's route to the primary, on the proxies")
     replicas: Port = Field(5433, description="HAProxy's read-only route to the replicas, on the proxies")
     stats: Port = Field(8404, description="HAProxy's statistics and metrics, on the proxies")
@@ -540,8 +541,8 @@ class Postgresql(Section):
 
     memory: Annotated[Size, Field(ge=256 * MB)] | None = Field(
         None,
-        description="bytes of a db host's memory this cluster may use, such as 8GB (null: the host's "
-        "memory, or its cgroup limit)",
+        description="bytes of memory from which PostgreSQL's settings are computed, such as 8GB; not a limit (null: "
+        "the smallest db host's memory, or its cgroup limit)",
     )
     max_connections: Annotated[int, Field(ge=25, le=10000)] | None = Field(
         None, description="connections PostgreSQL accepts, 25 or more (null: computed from PgBouncer's pools)"
@@ -671,10 +672,14 @@ class Pgbouncer(Section):
         "pools require it; 0: no limit)",
     )
     pool_size: int = Field(
-        50, ge=1, le=10_000, description="server connections per user to the application database"
+        50,
+        ge=1,
+        le=10_000,
+        description="server connections from each proxy to the application database, for one role; all roles "
+        "together get this plus `reserve_pool_size`, and 10 more with `superuser_access`",
     )
     reserve_pool_size: int = Field(
-        10, ge=0, le=10_000, description="additional server connections when clients wait too long"
+        10, ge=0, le=10_000, description="connections added to `pool_size` when clients have waited for 2 s"
     )
     read_pool_size: int = Field(
         20,
@@ -737,8 +742,8 @@ class Tls(Section):
 
     mode: Mode = Field(
         DEFAULT_MODE,
-        description="off: TLS is not required, passwords use SCRAM, and data is sent unencrypted; require: every "
-        "connection is encrypted and verified",
+        description="off: TLS is not required, passwords use SCRAM, and data is sent unencrypted; require: clients "
+        "and replication must use TLS (docs/tls.md)",
     )
     certificates: LocalPath | None = Field(
         None,
