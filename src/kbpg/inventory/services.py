@@ -337,8 +337,8 @@ class Ports(Section):
         8008, description="Patroni's REST API on the db hosts; cannot be changed after install"
     )
     raft: Port = Field(7000, description="Raft on the db hosts; cannot be changed after install")
-    etcd: Port = Field(2379, description="etcd for Patroni, on the db hosts; do not change it while in use")
-    etcd_peer: Port = Field(2380, description="etcd for its other members; do not change it while in use")
+    etcd: Port = Field(2379, description="etcd for Patroni, on the db hosts; cannot be changed while in use")
+    etcd_peer: Port = Field(2380, description="etcd for its other members; cannot be changed while in use")
     primary: Port = Field(5432, description="HAProxy's route to the primary, on the proxies")
     replicas: Port = Field(5433, description="HAProxy's read-only route to the replicas, on the proxies")
     stats: Port = Field(8404, description="HAProxy's statistics and metrics, on the proxies")

@@ -33,7 +33,13 @@ from kbpg.steps.resources.container import (
     ContainerSpec,
     RemovedContainers,
 )
-from kbpg.steps.resources.etcd import EtcdContainer, EtcdUser, NoFormerEtcdUsers, OneMemberAtATime
+from kbpg.steps.resources.etcd import (
+    EtcdContainer,
+    EtcdUser,
+    NoFormerEtcdUsers,
+    OneMemberAtATime,
+    UnchangedEtcdPorts,
+)
 from kbpg.steps.resources.external_etcd import ExternalEtcdAccess, ExternalEtcdKeys
 from kbpg.steps.resources.files import Directory, File
 from kbpg.steps.resources.first_primary import FirstPrimary
@@ -80,6 +86,11 @@ class EtcdStages(StoreStages):
     def directories(self) -> Sequence[str]:
         paths = host_paths(self.context)
         return paths.etcd_dir, paths.etcd_data_dir
+
+    def access(self) -> Sequence[Stage]:
+        ports = UnchangedEtcdPorts(self.context)
+        placed = tuple(Placed(name, ports) for name in self.context.topology.voters)
+        return (Stage("etcd ports", placed, requirement=True),)
 
     def members(self) -> Sequence[Stage]:
         context = self.context

@@ -14,6 +14,7 @@ from kbpg.services.consensus import Etcd, member_addresses
 from kbpg.services.docker import ETCD_CONTAINER
 from kbpg.services.machine import Disk
 from kbpg.services.quorum import ConsensusMember
+from kbpg.steps.consensus import store_stages
 from kbpg.steps.resources.etcd import MAX_RESTARTS, EtcdContainer, EtcdMembership
 
 CONTEXT = context("consensus: etcd\n")
@@ -62,3 +63,22 @@ def test_a_member_that_exits_because_of_a_full_disk_keeps_its_data():
     with pytest.raises(NotConverged, match="is full"):
         EtcdContainer._replace_if_it_keeps_exiting(container, runtime)
     container._join.assert_not_called()
+
+
+@pytest.mark.parametrize(
+    ("ports", "problem"),
+    [
+        ("{}", None),
+        ("{etcd: 12379}", "ports.etcd cannot be changed from 2379 to 12379 while etcd uses it"),
+        ("{etcd_peer: 12380}", "ports.etcd_peer cannot be changed from 2380 to 12380 while etcd uses it"),
+    ],
+)
+def test_the_ports_of_an_existing_member_cannot_be_changed(ports, problem):
+    members = next(stage for stage in store_stages(CONTEXT) if stage.title == "etcd members")
+    running = {"etcd": {"Config": {"Cmd": list(members.items[-1].resource.spec.command)}}}
+    stage = store_stages(context(f"consensus: etcd\nports: {ports}\n"))[0]
+    requirement = stage.items[-1].resource
+    assert stage.requirement
+    assert next(iter(requirement.problem(runtime_with({ETCD_CONTAINER: running}).facts)), None) == problem
+    for before_install in ({}, NotKnown("Docker is not installed")):
+        assert requirement.problem(runtime_with({ETCD_CONTAINER: before_install}).facts) == []

@@ -12,7 +12,17 @@ from kbpg.common.errors import NotConverged, Refused
 from kbpg.credentials.model import generate_password
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactsByHost, NotKnown
-from kbpg.engine.model import ABSENT, Absent, Change, Impact, ParallelRollout, Resource, Runtime, Want
+from kbpg.engine.model import (
+    ABSENT,
+    Absent,
+    Change,
+    Impact,
+    ParallelRollout,
+    Requirement,
+    Resource,
+    Runtime,
+    Want,
+)
 from kbpg.services import etcd
 from kbpg.services.consensus import (
     NEW_CLUSTER_FLAG,
@@ -120,6 +130,34 @@ def write_data_file(runtime: Runtime, name: str, text: str = "") -> None:
     runtime.host.write(
         f"{host_paths(runtime.context).etcd_data_dir}/{name}", text.encode(), owner=OWNER, mode=0o600
     )
+
+
+class UnchangedEtcdPorts(Requirement):
+    """The members know each other by address and port, so a new port would make each join as another member."""
+
+    id = "etcd:ports"
+    facts = (ETCD_CONTAINER,)
+
+    def __init__(self, context: Context) -> None:
+        ports = context.inventory.ports
+        self._options = {
+            "--listen-client-urls": ("etcd", ports.etcd),
+            "--listen-peer-urls": ("etcd_peer", ports.etcd_peer),
+        }
+
+    def problem(self, facts: Facts) -> list[str]:
+        container = (facts.get_or_none(ETCD_CONTAINER) or {}).get(ETCD, {})
+        problems = []
+        for argument in container.get("Config", {}).get("Cmd") or ():
+            option, _, url = argument.partition("=")
+            if option in self._options:
+                key, desired = self._options[option]
+                in_use = url.rpartition(":")[2]
+                if in_use != str(desired):
+                    problems.append(
+                        f"ports.{key} cannot be changed from {in_use} to {desired} while etcd uses it"
+                    )
+        return [*problems, "hint: restore the former value in the inventory"] if problems else []
 
 
 class EtcdContainer(BackgroundContainer):
