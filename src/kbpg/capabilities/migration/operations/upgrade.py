@@ -281,9 +281,19 @@ def resync(sides: Sides) -> None:
 
 
 def _require_backup(runtime: Runtime) -> None:
-    if runtime.context.inventory.backup and not backups.read_repository_contents(runtime).own.backups:
-        runtime.report("taking the first backup of the new version")
-        backups.back_up(runtime, lambda phase, percent: None, full=True)
+    """Take a backup of the new version, unless it has a usable one. Raises `Refused` if its data is corrupt."""
+    if not runtime.context.inventory.backup:
+        return
+    if any(each.usable for each in backups.read_repository_contents(runtime).own.backups):
+        return
+    runtime.report("taking a full backup of the new version")
+    backup, corrupt = backups.back_up(runtime, lambda phase, percent: None, full=True)
+    if not backup.usable:
+        raise Refused(
+            "cannot finish the upgrade: the backup of the new version found corrupt pages",
+            detail=corrupt,
+            hint="repair them first: docs/emergencies.md#checksum-failure",
+        )
 
 
 def finish(sides: Sides) -> None:
