@@ -547,9 +547,9 @@ def pause_clients(
                 return
     raise NotConverged(
         f"transactions did not finish within {clients.transaction_timeout:g} s in {PAUSE_ATTEMPTS} attempts to "
-        "pause PgBouncer; "
-        "nothing was changed",
-        hint="run the same command again; kbpg switchover --cut-transactions does not wait for them",
+        "pause PgBouncer; its clients were resumed",
+        hint="run the same command again, or for a rotation kbpg credentials resume-rotation; "
+        "that and kbpg switchover take --cut-transactions, which terminates them",
     )
 
 

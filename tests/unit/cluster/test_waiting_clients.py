@@ -336,7 +336,7 @@ def test_pause_is_attempted_three_times(consoles: Consoles) -> None:
     with (
         pytest.raises(
             NotConverged,
-            match=r"did not finish within .* in 3 attempts to pause PgBouncer; nothing was changed",
+            match=r"did not finish within .* in 3 attempts to pause PgBouncer; its clients were resumed",
         ),
         pause_clients(there(), "db-1", "x", PauseOptions()),
     ):

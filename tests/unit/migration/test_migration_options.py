@@ -2,11 +2,12 @@
 
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import pytest
 from tests.fakes.local_agent import LocalHost
 
-from kbpg.capabilities.migration.cli.importing import parse_source
+from kbpg.capabilities.migration.cli.importing import _report_cutover, parse_source
 from kbpg.capabilities.migration.services.agent import _program, password_file
 from kbpg.common.errors import UsageError
 from kbpg.common.secret import Secret
@@ -81,3 +82,10 @@ def test_the_agent_needs_nothing_of_kbpg_but_its_own_archive(tmp_path):
 
 def test_the_agent_answers_every_request():
     assert {handler.request_type for handler in HANDLERS.values()} == set(MigrationRequest.__subclasses__())
+
+
+@pytest.mark.parametrize(("offline", "source"), [(False, "now read-only"), (True, "still accepts writes")])
+def test_only_the_cutover_of_a_live_import_reports_a_read_only_source(offline, source):
+    console = Mock()
+    _report_cutover(console, Mock(offline=offline, rows_compared=True), 1.0)
+    assert source in console.report.call_args.args[1][0].text

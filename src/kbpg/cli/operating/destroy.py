@@ -237,6 +237,8 @@ def _describe_kept_items(session: Session, removal_options: RemovalOptions) -> l
             f"kept: {credentials}, now the only copy of the passwords: do not delete it",
             "kbpg apply-all brings the same cluster back",
         ]
+    if mounts := context.inventory.postgresql.mounts:
+        left.append(f"kept: {', '.join(mounts)} on the db hosts, with any tablespaces there")
     if host := context.inventory.repository_host:
         left.append(f"kept: the backups on {host}, in {repository_path(context)}")
     return [*left, "not changed: Docker, base images, and kernel settings (until the next boot)"]

@@ -32,7 +32,7 @@ from kbpg.steps import all_steps
 app = command_group(
     "Update the container images, roll them back, or move them to a site without internet access."
 )
-ROLLOUT_NOTICE = "containers restart one at a time, the primary's after a switchover"
+ROLLOUT_NOTICE = "this runs apply-all: containers restart one at a time, the primary's after a switchover"
 NEXT_WINDOW_WARNING = (
     "warning: the next maintenance window installs the newer packages again; "
     "to prevent that, remove images from maintenance.tasks and run kbpg apply-all"

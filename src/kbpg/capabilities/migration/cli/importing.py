@@ -129,9 +129,10 @@ def cut_over_import(
     with open_command(options, "import", END_NEEDS) as (console, _, runtime):
         state = _require_import(runtime)
         importer = Importer(runtime, state, source_gone=source_gone, skip_checksums=skip_checksums)
-        require_confirmation(
-            options, console, f"make {state.source_name} read-only, and disconnect its clients?"
-        )
+        if not state.offline:
+            require_confirmation(
+                options, console, f"make {state.source_name} read-only, and disconnect its clients?"
+            )
         console.show_spinner("import cutover")
         seconds = importer.cut_over()
         _report_cutover(console, importer.state, seconds)
@@ -267,9 +268,8 @@ def _copy(console: Console, importer: Importer, source: Source, jobs: int) -> No
 
 def _report_cutover(console: Console, state: Import, seconds: float) -> None:
     relation = "has all data of" if state.rows_compared else "replaces"
-    done = (
-        f"database {state.database} {relation} {state.source_name}, which is now read-only ({seconds:.1f} s)"
-    )
+    source = "as of the copy; it still accepts writes" if state.offline else "which is now read-only"
+    done = f"database {state.database} {relation} {state.source_name}, {source} ({seconds:.1f} s)"
     lines = [
         Line(done, Style.GOOD),
         *skipped_checksums_warning(state.rows_compared),
