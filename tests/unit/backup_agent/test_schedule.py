@@ -1,11 +1,14 @@
 """When backups and restore tests are due, and which backups are kept."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from tests.fakes.agent_host import NOON, SETTINGS, STANZA, at, backup, history
 
-from kbpg.on_host.backup import backups
+from kbpg.on_host.backup import backups, cluster, host, scheduler
+from kbpg.on_host.backup.cluster import LocalStatus
+from kbpg.on_host.backup.jobs import Job
 from kbpg.on_host.backup.repository import Repo
 from kbpg.on_host.backup.schedule import (
     backup_due,
@@ -92,3 +95,15 @@ def test_a_failed_backup_is_reported_and_not_repeated_at_once(disk, monkeypatch,
     for _ in range(2):
         schedule.expire_and_back_up_if_due(Repo(1, STANZA), [], history(1))
     assert (attempts, schedule.error) == (["full"], f"repository 1: {text}")
+
+
+@pytest.mark.parametrize("is_standby", [False, True])
+def test_only_the_source_site_runs_restore_tests(disk, monkeypatch, is_standby):
+    host.write_state("state", {"info": [{}]})
+    monkeypatch.setattr(scheduler, "backups_by_repository", lambda info: {Repo(1, STANZA): [backup(0)]})
+    monkeypatch.setattr(cluster, "members", lambda: [{"name": "db-2", "state": "streaming"}])
+    monkeypatch.setattr(cluster, "local_node_name", lambda: "db-2")
+    monkeypatch.setattr(cluster, "is_standby_site", lambda: is_standby)
+    monkeypatch.setattr(Job, "start", Mock())
+    scheduler.schedule_restore_test(LocalStatus(False, 1, 0))
+    assert Job.start.called != is_standby

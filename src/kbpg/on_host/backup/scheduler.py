@@ -240,7 +240,8 @@ def schedule_restore_test(status: LocalStatus | None) -> None:
             [b for b in taken if history.contains(b.timeline, b.stop_lsn)], host.settings(), now
         )
     ]
-    if status.primary or not due:
+    # A test records its result in the repository, to which only the source site may write
+    if status.primary or not due or cluster.is_standby_site():
         if host.settings().prove_every or time.time() - (last.finished or 0) > RETRY_INTERVAL:
             (host.STATE / "restore-test.json").unlink(missing_ok=True)
         return
