@@ -218,7 +218,8 @@ PATRONI_CHECKS = (
         "two-leaders",
         "split brain: more than one primary",
         Severity.CRITICAL,
-        "the nodes' data is diverging; while both claim the leader lock, the proxies send writes to neither",
+        "the nodes' data is diverging; while both claim the leader lock, "
+        "a proxy that reaches both sends writes to neither",
         "{kbpg} failover demote-others --to HOST",
         check_split_brain,
         explained_by=(),
