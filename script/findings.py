@@ -42,8 +42,9 @@ def _render_check_section(check: Check) -> Iterable[str]:
 
 def _render_repair_section() -> Iterable[str]:
     yield "It performs one repair at a time: it describes the repair, asks for confirmation (unless `--yes` is"
-    yield "given), and reruns the checks afterwards. It never deletes data without a healthy primary with the same"
-    yield "system identifier, modifies the primary's data, restarts two nodes at once, or generates new credentials."
+    yield "given), and reruns the checks afterwards. It replaces a replica's data only from a healthy primary with"
+    yield "the same system identifier. It never replaces the primary's data, restarts two nodes at once, or generates"
+    yield "passwords."
     yield ""
     yield from (f"- `{action}`" for action in Action)
 

@@ -398,7 +398,7 @@ def test_corrupt_data_is_not_reinitialized_if_anything_is_in_doubt(doubt: Break)
     assert [f for f in found if f.repair and f.repair.action is Action.REINITIALIZE] == []
     assert "data-unreadable" not in {f.id for f in found}
     told = [f for f in found if f.host == "db-2" and f.id == "data-foreign"]
-    explained = [f for f in found if "db-2: the data directory belongs to another cluster" in f.explains]
+    explained = [f for f in found if "db-2: the data directory does not match this cluster" in f.explains]
     assert told or explained
 
 

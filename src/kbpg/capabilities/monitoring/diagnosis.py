@@ -33,7 +33,7 @@ MONITORING_CHECKS = (
         "prometheus-container",
         "Prometheus or Alertmanager is not running as configured",
         Severity.WARNING,
-        "no alerts are sent, and no metrics are stored",
+        "no alerts are sent while either is down, and no metrics are stored without Prometheus",
         "{kbpg} step 08 --host {host}",
         check_alerting_containers,
     ),

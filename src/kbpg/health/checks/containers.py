@@ -411,7 +411,7 @@ DRIFT_CHECKS = (
         "drift",
         "configuration drift",
         Severity.WARNING,
-        "a manual change or an interrupted run altered something that kbpg manages; the next run reverts it",
+        "something that kbpg manages differs from the inventory, after a change to either or an interrupted run",
         "{kbpg} apply-all",
         check_config_drift,
         explained_by=(*HOST_FAULT, *UNFINISHED_OPERATION, "nofile-low"),

@@ -181,7 +181,7 @@ STORAGE_CHECKS = (
         Severity.CRITICAL,
         "PostgreSQL cannot start without pg_control, so a replica that has failed on it must be reinitialized; "
         "the host's state file shows that the data is this cluster's, and a healthy primary with the same system "
-        "identifier has all of it",
+        "identifier can replace it",
         "{kbpg} logs --host {host} patroni",
         check_corrupt_replica_data,
         explained_by=(*HOST_FAULT, *NO_SINGLE_PRIMARY, "cluster-unmanaged", "data-shared"),
@@ -198,10 +198,11 @@ def check_other_cluster_data(snapshot: Snapshot) -> Iterable[Observation]:
 IDENTITY_CHECKS = (
     Check(
         "data-foreign",
-        "the data directory belongs to another cluster",
+        "the data directory does not match this cluster",
         Severity.CRITICAL,
-        "this cluster's data directory contains another cluster's PostgreSQL data; kbpg does not modify it",
-        "find out which cluster the data belongs to, and move it elsewhere",
+        "the data is unknown, unreadable or another cluster's, or the inventory has another cluster name, namespace "
+        "or major version; kbpg does not modify it",
+        "correct the inventory; move the data elsewhere only if it belongs to another cluster",
         check_other_cluster_data,
         explained_by=(*HOST_FAULT, "cluster-unmanaged"),
     ),

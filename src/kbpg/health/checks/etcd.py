@@ -148,7 +148,7 @@ CHECKS = (
         Severity.CRITICAL,
         "there is no failover, and without failsafe_mode no primary, until a majority of the members is connected",
         "{kbpg} consensus status; restart or reconnect the unreachable hosts. As a last resort, if they are "
-        "permanently gone and powered off: {kbpg} consensus rebuild",
+        "permanently gone and powered off: {kbpg} consensus rebuild --without HOST",
         raft.check_quorum,
         explained_by=(*HOST_FAULT, "consensus-lost"),
     ),
@@ -156,7 +156,7 @@ CHECKS = (
         "etcd-unreachable",
         "an etcd member is unreachable from its peers",
         Severity.WARNING,
-        "quorum is lost if another member fails",
+        "quorum may be lost if another member fails",
         "{kbpg} consensus status",
         raft.check_unreachable_members,
         explained_by=(*MEMBER_FAULT, "etcd-no-quorum"),

@@ -107,7 +107,7 @@ HOST_CHECKS = (
         "host-empty",
         "the cluster is not installed on this host",
         Severity.CRITICAL,
-        "the host was reinstalled or replaced under the same name; the cluster runs without it until it is rebuilt",
+        "the host is new, or was reinstalled or replaced under the same name; it runs no cluster service",
         "{kbpg} apply-all",
         check_cluster_not_installed,
         explained_by=("host-unreachable", "ssh-refused", "volume-unmounted"),

@@ -107,7 +107,7 @@ CHECKS = (
         "no-failover",
         "the cluster has no failover",
         Severity.NOTICE,
-        "a restart or the loss of this host is an outage, and its latest commits are nowhere else",
+        "a restart or the loss of this host is an outage, and its latest commits may be nowhere else",
         "add two db hosts to the inventory (docs/layouts.md), then: {kbpg} apply-all",
         check_single_db_host,
         explained_by=(),

@@ -66,7 +66,7 @@ MEMORY_CHECKS = (
         "memory settings are too large for the host",
         Severity.WARNING,
         "PostgreSQL may fail to restart, or the OOM killer may terminate it under load",
-        "{kbpg} step 02",
+        "lower shared_buffers or postgresql.memory if the inventory sets them, then {kbpg} step 02",
         check_shared_buffers_size,
     ),
     Check(

@@ -405,7 +405,7 @@ SETTINGS_CHECKS = (
         "pending-restart",
         "restart pending",
         Severity.WARNING,
-        "a changed parameter is not in effect yet, and would take effect unexpectedly at the next failover",
+        "a changed parameter is not in effect yet, and would take effect unexpectedly at the next restart",
         "{kbpg} step 02",
         check_pending_restart,
         explained_by=NODE_FAULT,

@@ -207,7 +207,7 @@ POSTGRES_CHECKS = (
         "scram-missing",
         "SCRAM is not used",
         Severity.CRITICAL,
-        "credentials captured from the network or the system catalog can be used directly to log in",
+        "a login may need no password, or only what can be captured from the network or the system catalog",
         "{kbpg} psql -c '\\password NAME'",
         check_scram_authentication,
         explained_by=(),

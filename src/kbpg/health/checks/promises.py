@@ -89,7 +89,7 @@ CHECKS = (
         "a listed backup cannot be restored",
         Severity.WARNING,
         "files that it needs are missing from the repository, or damaged",
-        "{kbpg} backup list",
+        "{kbpg} backup --full",
         "backup-repository",
         "backup-damaged",
     ),

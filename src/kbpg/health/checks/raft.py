@@ -242,7 +242,7 @@ CHECKS = (
         "there is no failover, and without failsafe_mode no primary, until a majority of the members is connected",
         "{kbpg} consensus status; restart or reconnect the unreachable hosts. As a last resort, if they are "
         "permanently gone and powered off (a primary there would keep running beside the new one): "
-        "{kbpg} consensus rebuild",
+        "{kbpg} consensus rebuild --without HOST",
         check_quorum,
         explained_by=MEMBER_FAULT,
     ),
@@ -259,7 +259,7 @@ CHECKS = (
         "raft-unreachable",
         "a Raft member is unreachable from its peers",
         Severity.WARNING,
-        "quorum is lost if another member fails",
+        "quorum may be lost if another member fails",
         "{kbpg} consensus status",
         check_unreachable_members,
         explained_by=(*MEMBER_FAULT, "raft-isolated", "raft-no-quorum"),

@@ -137,8 +137,8 @@ REPLICATION_CHECKS = (
         "replica-lag",
         "high replication lag",
         Severity.WARNING,
-        "the proxies remove it from the read-only port, and after a failover it must replay this much WAL; a query "
-        "on the replica can delay replay for up to max_standby_streaming_delay (30 s)",
+        "it takes no new reads beyond haproxy.replica_max_lag or replica_max_delay, and must replay this much WAL "
+        "after a failover; a query on the replica can delay replay for up to max_standby_streaming_delay (30 s)",
         "{kbpg} status --watch",
         observe_problems(rules.LAGGING, rules.DELAYED),
         explained_by=(*HOST_FAULT, "replica-replay-paused", "node-stalled"),
@@ -155,7 +155,7 @@ REPLICATION_CHECKS = (
         "synchronous-missing",
         "no synchronous standby",
         Severity.CRITICAL,
-        "new commits exist only on the primary, and are lost if the primary is lost",
+        "new commits may be lost with the primary; with cluster.synchronous: strict, they wait for a standby",
         "{kbpg} status",
         check_synchronous_standby,
         explained_by=("raft-rebuild-unfinished",),
@@ -384,7 +384,7 @@ STREAMING_CHECKS = (
         "replica belongs to another cluster",
         Severity.CRITICAL,
         "its system identifier differs from the primary's; kbpg does not delete another cluster's data",
-        "{kbpg} step 01 --host {host}",
+        "find out which cluster the data on {host} belongs to, and move it elsewhere",
         partial(check_streaming_failure, "replica-foreign"),
         explained_by=(*REPLICA_HOST_FAULT, "identity-differs"),
     ),

@@ -88,7 +88,8 @@ SYSTEM_CHECKS = (
         "the open file limit is too low",
         Severity.CRITICAL,
         "HAProxy restarts in a loop if it cannot raise its limit, and PgBouncer refuses clients",
-        "raise LimitNOFILE in docker.service, or lower the connection limits in the inventory",
+        "raise fs.nr_open, or LimitNOFILE of containerd.service and docker.service, or lower the connection "
+        "limits in the inventory",
         observe_preflight(check_open_files_limit),
     ),
     Check(

@@ -231,7 +231,7 @@ BACKUP_CHECKS = (
         "backup-first",
         "there is no backup yet",
         Severity.NOTICE,
-        "nothing can be restored until the first backup, which starts as soon as a repository is available",
+        "nothing can be restored from this repository until its first backup, which starts once it is available",
         "{kbpg} backup",
         check_first_backup_exists,
         explained_by=(*NO_SINGLE_PRIMARY, "backup-repository", "backup-page-errors"),

@@ -65,7 +65,7 @@ RESTORE_CHECKS = (
         "a restore was interrupted",
         Severity.CRITICAL,
         "Patroni may still be in maintenance mode, in which there is no automatic failover",
-        "{kbpg} apply-all reports which data is in use and finishes the interrupted operation",
+        "{kbpg} apply-all finishes the restore or rolls it back, and reports which data is in use",
         check_interrupted_restore,
         explained_by=(),
     ),
