@@ -117,7 +117,10 @@ def run_undo_step(step: UndoStep, drill_cluster: DrillCluster) -> None:
 
 
 def _power_on(drill_cluster: DrillCluster, name: str) -> None:
-    host_faults.power_on_hosts(drill_cluster.context, drill_cluster.controller, name)
+    try:
+        host_faults.power_on_hosts(drill_cluster.context, drill_cluster.controller, name)
+    except HostError as error:  # some commands fail for a host that is already on
+        drill_cluster.report(f"warning: {error}; waiting for {name} anyway")
     drill_cluster.links.discard_connection(name)
     drill_cluster.reconnect(name, BOOT_TIMEOUT)
 
@@ -288,13 +291,16 @@ def read_interrupted_drill(state: Path, capabilities: Capabilities) -> UndoPlan 
 
 
 def _power_on_hosts(plan: UndoPlan, opening: OpeningSession) -> None:
-    """Power on the hosts that the drill powered off. Raises `KbpgError`."""
+    """Power on the hosts that the drill powered off. A failure must not block an emergency command."""
     off = [act for act in plan.undo if act.kind == UndoKind.POWER_ON]
     for act in off:
         description = act.describe(opening.context.capabilities)
         opening.report(f"{plan.interruption_message}; running undo step: {description}")
     if off:
-        host_faults.power_on_hosts(opening.context, LocalHost(opening.journal), *(act.host for act in off))
+        with contextlib.suppress(KbpgError):  # `_run_undo_steps` tries again, and reports the error
+            host_faults.power_on_hosts(
+                opening.context, LocalHost(opening.journal), *(act.host for act in off)
+            )
 
 
 def _run_undo_steps(plan: UndoPlan, opening: OpeningSession) -> None:

@@ -11,7 +11,7 @@ from tests.fakes.small_cluster import DATABASES, context
 
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cluster.workflow import DRILL_STATE_FILE
-from kbpg.common.errors import KbpgError
+from kbpg.common.errors import HostError, KbpgError
 from kbpg.drills import run, undo
 from kbpg.drills.catalogue import find_drill_by_name
 from kbpg.drills.observer import DrillCluster
@@ -76,6 +76,15 @@ def test_a_drill_is_undone_from_every_failpoint(cluster, name, phase):
         cluster.run_next_command()
     cluster.run_next_command()
     assert (cluster.faults, undo.read_state_file(cluster.state, CAPABILITIES)) == (set(), None)
+
+
+def test_a_power_command_that_fails_for_a_running_host_blocks_nothing(cluster, monkeypatch):
+    with killed_at(DrillPhase.FAULT_ACTIVE, cluster.hosts.values()):
+        cluster.drill("leader-poweroff")
+    already_on = Mock(side_effect=HostError("controller", "Domain is already active"))
+    monkeypatch.setattr("kbpg.drills.host_faults.power_on_hosts", already_on)
+    cluster.run_next_command()
+    assert undo.read_state_file(cluster.state, CAPABILITIES) is None
 
 
 @pytest.mark.parametrize("cleanup_fails", [False, True])

@@ -273,3 +273,12 @@ def test_the_window_must_cover_the_test_but_not_earlier_gaps(window, complete):
     assert (
         not recovery_window_problems(listing(window, [{"first": "A", "last": "B"}]), 10, {"A"})
     ) is complete
+
+
+def test_a_single_host_is_refused(cluster, capsys, tmp_path):
+    host = "[{name: one, address: 192.0.2.1}]"
+    settings = f"cluster: {{name: kb}}\nports: {{postgresql: 5434}}\ndb: {host}\nproxies: {host}\n{BACKUP}"
+    (tmp_path / "inventory.yaml").write_text(settings)
+    assert run_command_line(["drill", "soak", "--confirm", "kb"]) == 2
+    assert "no replica to fail over to" in capsys.readouterr().err
+    assert not cluster.history

@@ -44,6 +44,8 @@ def run_soak(
     lab = require_lab_or_confirmation(inventory, confirmation)
     if inventory.backup is None:
         raise UsageError("soak: the inventory has no `backup:`")
+    if not inventory.has_failover:
+        raise UsageError("soak: the cluster has no replica to fail over to")
     if inventory.cluster.synchronous == "off":
         raise UsageError(
             "soak: cluster.synchronous is off, so any failover may lose acknowledged commits",
