@@ -484,6 +484,11 @@ def test_foreign_data_is_reported_with_inspection_commands() -> None:
     ]
 
 
+def test_the_clusters_own_data_is_not_to_be_moved_away() -> None:
+    assert "set cluster.name: shop" in "".join(lines("db-1", db_1={DATA: MINE, RECORD: record("shop")}))
+    assert "keep it" in "".join(lines("db-1", db_1={DATA: BROKEN, RECORD: record()}))
+
+
 def test_data_outside_pgdata_points_to_the_preparation_for_adoption() -> None:
     outside = replace(MINE, path=f"{BASE}/postgres/data")
     assert "docs/adopting.md#prepare-the-cluster" in lines("db-1", db_1={DATA: outside})[-1]

@@ -123,5 +123,5 @@ def require_same_collations(runtime: Runtime, primary: str, image: str) -> None:
             "the new image changes collations, so index scans may miss rows; no node was changed",
             detail=changes,
             hint=f"keep the current image (kbpg images rollback, or undo the change to the inventory); or run "
-            f"{ALLOW_COMMAND}, then rebuild the indexes as kbpg diagnose shows",
+            f"{ALLOW_COMMAND} (with --adopt during an adoption), then rebuild the indexes as kbpg diagnose shows",
         )

@@ -80,6 +80,15 @@ def check_data_directory(subject: PreflightSubject) -> PreflightProblem | None:
         else ()
     )
     leave = "kbpg will not touch this data: move it elsewhere, or choose another cluster.base_dir"
+    if record.cluster and record.cluster != inventory.cluster.name:
+        return PreflightProblem(
+            why, f"if this is your cluster, set cluster.name: {record.cluster}; otherwise {leave}", detail
+        )
+    if record.cluster and not seen.readable:
+        hint = (
+            "this may be the only copy of the cluster's data: keep it, and see docs/emergencies.md#no-primary"
+        )
+        return PreflightProblem(why, hint, detail)
     if not record.cluster and seen.path == data_directory_fact(inventory).mount:
         hint = f"{leave}; to adopt its cluster, first move it into pgdata ({PREPARATION_GUIDE})"
         return PreflightProblem(why, hint, detail)
