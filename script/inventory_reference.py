@@ -28,17 +28,24 @@ Failover from an unresponsive primary takes about `ttl`. Longer timers tolerate 
 and virtual machine pauses without a failover: [measurements](benchmarks.md#unnecessary-failovers).
 """
 PREDICTION = """\
-These predictions are for Raft with all patches; `kbpg status` computes them for your inventory. Each is the typical
-gap between two acknowledged writes of a client that connects through PgBouncer. The range in parentheses runs from
-the best to the worst timing of the fault.
+These predictions are for the settings of `kbpg init`; `kbpg status` computes them for your inventory. Each is the
+typical gap between two acknowledged writes of a client that connects through PgBouncer. The range in parentheses runs
+from the best to the worst timing of the fault.
 """
 
 
 def preset_inventory(name: str) -> Inventory:
-    """Return a minimal inventory with the preset `name` and documentation addresses (RFC 5737)."""
+    """Return an inventory like that of `kbpg init`, with the preset `name` and documentation addresses (RFC 5737)."""
     hosts = [{"name": f"host-{number}", "address": f"192.0.2.{number}"} for number in range(1, 5)]
     return Inventory.model_validate(
-        {"cluster": {"name": "preset"}, "failover": name, "db": hosts[:3], "proxies": hosts[3:]}
+        {
+            "cluster": {"name": "preset", "failsafe_mode": True},
+            "consensus": "etcd",
+            "build": {"patch_patroni": "auto"},
+            "failover": name,
+            "db": hosts[:3],
+            "proxies": hosts[3:],
+        }
     )
 
 
