@@ -277,7 +277,7 @@ PATRONI_CHECKS = (
         "leader-disagreement",
         "a node disagrees about which node is the primary",
         Severity.WARNING,
-        "its view of the cluster is stale after a network partition or restart, and it may act on that view",
+        "its view of the cluster may be stale, as after a network partition or restart, and it may act on it",
         "{kbpg} diagnose repair --host {host}",
         check_primary_disagreement,
         explained_by=(*HOST_FAULT, *NO_SINGLE_PRIMARY, "raft-password", "raft-silent", "raft-isolated"),

@@ -439,7 +439,7 @@ PGBOUNCER_CHECKS = (
         "pgbouncer-auth-query",
         "PgBouncer's auth_query fails",
         Severity.CRITICAL,
-        "users who are not in PgBouncer's userlist.txt cannot log in through it",
+        "users who are not in PgBouncer's userlist.txt may be unable to log in through it",
         "{kbpg} step 04",
         check_auth_query,
         explained_by=(

@@ -97,7 +97,7 @@ SYSTEM_CHECKS = (
         "the host does not have the IP address given in the inventory",
         Severity.CRITICAL,
         "the services bind to that address, and the other nodes connect to it",
-        "correct the host's address in the inventory",
+        "restore the address on the host, or correct it in the inventory",
         observe_preflight(check_host_address),
     ),
     Check(
