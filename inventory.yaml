@@ -98,7 +98,7 @@ timers:
 
 # TCP ports, 1024 or higher.
 ports:
-  # On the db hosts. The first three cannot be changed after install; do not change etcd's while it is in use.
+  # On the db hosts. The first three cannot be changed after install, nor etcd's while it is in use.
   #postgresql: 5432
   #patroni: 8008
   #raft: 7000
