@@ -27,6 +27,13 @@ def test_its_route_precedes_the_users_also_in_a_recovered_file(tmp_path):
     assert render_alertmanager_config(monitored(file, "null")) == without
 
 
+def test_a_users_receiver_with_its_name_is_refused(tmp_path):
+    file = tmp_path / "receivers.yaml"
+    file.write_text("receivers: [{name: all}, {name: kbpg-heartbeat}]\n")
+    with pytest.raises(UsageError, match="kbpg-heartbeat is reserved"):
+        render_alertmanager_config(monitored(file))
+
+
 def test_the_users_own_prometheus_does_not_get_the_rule():
     assert render_prometheus_files(monitored("to"))["rules.yml"].count(b"Heartbeat") == 0
     assert render_prometheus_files(monitored("to"), alertmanager="a:1")["rules.yml"].count(b"Heartbeat") == 1

@@ -60,10 +60,16 @@ def render_alertmanager_config(context: Context) -> bytes:
 def _set_heartbeat(config: dict[str, Any], *, enabled: bool) -> None:
     """Its route is the first, so no other receiver gets it. A file from kbpg recover may already have it."""
     route = config["route"]
-    config["receivers"] = [each for each in config["receivers"] if each["name"] != heartbeat.RECEIVER_NAME]
+    others = [each for each in config["receivers"] if each["name"] != heartbeat.RECEIVER_NAME]
     routes = route.get("routes") or []
     if heartbeat.ROUTE in routes:
         routes.remove(heartbeat.ROUTE)
+    elif others != config["receivers"]:
+        raise UsageError(
+            f"the receiver name {heartbeat.RECEIVER_NAME} is reserved",
+            hint="rename that receiver in the file named by monitoring.receivers",
+        )
+    config["receivers"] = others
     if enabled:
         config["receivers"].append(heartbeat.RECEIVER)
         route["routes"] = [heartbeat.ROUTE, *routes]
