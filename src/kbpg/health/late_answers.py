@@ -120,10 +120,13 @@ class LateAnswers:
             late = ("the SSH login", *late)
             seconds += login_seconds
         if late or unchecked:
+            # Docker's queries are a script of their own. If only that is late, the others do not explain it
+            only_docker = all(isinstance(fact, ShellFact) and fact.asks_docker for fact in answered)
+            queries = answered if only_docker else self.first.queries_of(host)
             is_expected = (
                 not (login_seconds or unchecked)
                 and all(isinstance(fact, ShellFact | SqlFact) for fact in answered)
-                and seconds <= expected_script_seconds(self.first.queries_of(host)) + self.timeouts.allowance
+                and seconds <= expected_script_seconds(queries) + self.timeouts.allowance
             )
             slowness = Slowness(seconds, late, describe_queries(unchecked), is_expected)
             self.knowledge.put(host, {SlownessFact().key: slowness})

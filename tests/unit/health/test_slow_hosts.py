@@ -32,6 +32,7 @@ from kbpg.health.slowness import DIAGNOSIS_TIMEOUTS, Slowness, SlownessFact, fin
 from kbpg.health.status import build_status, status_queries
 from kbpg.inventory.hosts import Ssh
 from kbpg.services.connectivity import ConnectivityFact
+from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.etcd import EtcdFact
 from kbpg.services.files import NOT_FOUND_STATUS, FileFact
 from kbpg.services.path_mtu import PathMtuFact
@@ -187,6 +188,22 @@ def test_scripts_get_time_for_each_of_their_queries(
     scenario = Scenario()
     scenario.answers["db-1"][SlownessFact().key] = slowness(facts)
     assert faults(scenario) == ({("db-1", "host-slow")} if is_reported else set())
+
+
+@pytest.mark.parametrize(("files_seconds", "is_expected"), [(1, False), (8, True)])
+def test_other_scripts_explain_a_slow_docker_only_if_they_are_late_too(clock, files_seconds, is_expected):
+    class SlowDockerHost(Host):
+        def read(self, queries, **_):
+            clock.block(8 if DB_CONTAINERS in queries else files_seconds)
+            return {
+                each.key: Output(0, "[]") if each.asks_docker else Output(NOT_FOUND_STATUS, "")
+                for each in queries
+            }
+
+    files = [FileFact(f"/file{number}") for number in range(130)]
+    found = slowness(query(DB_CONTAINERS, *files, host=SlowDockerHost("db-1")))
+    assert "Docker" in found.late
+    assert found.is_expected == is_expected
 
 
 class PeerProbes(EtcdFact):
