@@ -88,6 +88,7 @@ def use_repository_inventory(lab, lab_settings):
     settings = yaml.safe_load((ROOT / "inventory.yaml").read_text())
     settings |= {section: lab_settings[section] for section in ("ssh", "build", "prepare")}
     del settings["build"]["patch_patroni"]
+    settings["versions"]["pgvector"] = lab.pgvector  # older, if this machine has no image of the inventory's
     for host in (*settings["db"], *settings["proxies"]):
         host["address"] = lab.addresses[host["name"]]
     text = yaml.safe_dump(settings, sort_keys=False)
