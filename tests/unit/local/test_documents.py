@@ -25,22 +25,18 @@ def anchors(document: Path) -> set[str]:
     return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
-def resolves(target: str) -> bool:
+def resolves(target: str, document: Path) -> bool:
+    """Return whether the target of a link in `document` exists, with its heading."""
     path, _, anchor = target.partition("#")
-    return (ROOT / path).exists() and (not anchor or anchor in anchors(ROOT / path))
+    found = (document.parent / path).resolve() if path else document
+    return found.exists() and (not anchor or anchor in anchors(found))
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_every_link_leads_somewhere(document: Path) -> None:
-    broken = []
-    for target in re.findall(r"\]\(([^)\s]+)\)", document.read_text()):
-        if re.match(r"[a-z]+:", target):
-            continue
-        path, _, anchor = target.partition("#")
-        found = (document.parent / path).resolve() if path else document
-        if not found.exists() or (anchor and anchor not in anchors(found)):
-            broken.append(target)
-    assert broken == []
+    targets = re.findall(r"\]\(([^)\s]+)\)", document.read_text())
+    local = [target for target in targets if not re.match(r"[a-z]+:", target)]
+    assert [target for target in local if not resolves(target, document)] == []
 
 
 def test_every_page_that_kbpg_prints_or_has_printed_exists() -> None:
@@ -49,7 +45,8 @@ def test_every_page_that_kbpg_prints_or_has_printed_exists() -> None:
         found for path in sources for found in re.findall(r"docs/[\w/-]+\.md(?:#[\w-]+)?", path.read_text())
     }
     assert printed
-    assert sorted(target for target in printed | FORMERLY_PRINTED if not resolves(target)) == []
+    targets = sorted(printed | FORMERLY_PRINTED)
+    assert [target for target in targets if not resolves(target, ROOT / "README.md")] == []
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
