@@ -399,17 +399,17 @@ class Run:
             )
 
     def _converge_stage(self, step: Step, stage: Stage) -> None:
-        mended: Outcomes = {}
+        attempted: Outcomes = {}
         items = self._items_within_limit(stage)
         while True:
             self.reading.gather(items)
-            found = self._compare_despite_slow_hosts(stage, mended)
-            todo = [c for c in found if c.is_fixable and c.placed not in mended]
-            stuck = [c for c in found if c.change and (c.placed in mended or (c.is_unknown and not todo))]
+            found = self._compare_despite_slow_hosts(stage, attempted)
+            todo = [c for c in found if c.is_fixable and c.placed not in attempted]
+            stuck = [c for c in found if c.change and (c.placed in attempted or (c.is_unknown and not todo))]
             if stuck or not todo:
                 break
             outcomes = apply_fixes(self.reading, step, stage, todo, self._watch)
-            mended |= outcomes
+            attempted |= outcomes
             if self._watch.canary.error:
                 break
             ended = {outcome.status for outcome in outcomes.values()}
@@ -418,16 +418,16 @@ class Run:
                     self.reading.gather(items)
                     found = self._compare_stage(stage)
                 break
-        self._record_stage_outcomes(step, found, mended)
+        self._record_stage_outcomes(step, found, attempted)
 
-    def _compare_despite_slow_hosts(self, stage: Stage, mended: Outcomes) -> list[Comparison]:
+    def _compare_despite_slow_hosts(self, stage: Stage, attempted: Outcomes) -> list[Comparison]:
         """A timeout that would fail the stage is confirmed with a longer one: a change can keep a small host busy."""
         found = self._compare_stage(stage)
-        has_more_fixes = any(each.is_fixable and each.placed not in mended for each in found)
+        has_more_fixes = any(each.is_fixable and each.placed not in attempted for each in found)
         timed_out = [
             each.placed
             for each in found
-            if isinstance(each.not_known, NoAnswer) and (each.placed in mended or not has_more_fixes)
+            if isinstance(each.not_known, NoAnswer) and (each.placed in attempted or not has_more_fixes)
         ]
         if not timed_out or self._watch.canary.error:
             return found
@@ -435,13 +435,13 @@ class Run:
         return self._compare_stage(stage)
 
     def _record_stage_outcomes(
-        self, step: Step, found: Sequence[Comparison], mended: Mapping[Placed, ResourceOutcome]
+        self, step: Step, found: Sequence[Comparison], attempted: Mapping[Placed, ResourceOutcome]
     ) -> None:
         """Combine the last comparison and the results of the fixes into one outcome per resource."""
-        broken = any(outcome.status is not Status.CHANGED for outcome in mended.values())
-        stays = any(last.change and last.placed in mended for last in found)
+        broken = any(outcome.status is not Status.CHANGED for outcome in attempted.values())
+        stays = any(last.change and last.placed in attempted for last in found)
         for last in found:
-            done = mended.get(last.placed)
+            done = attempted.get(last.placed)
             if done and (last.change is None or done.status is not Status.CHANGED or broken):
                 self._record_outcome(done)
             elif last.change is None:
