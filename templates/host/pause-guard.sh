@@ -3,11 +3,12 @@
 # dd reads one byte at a time; head and read may consume more than requested. During a switchover the guard waits
 # until HAProxy routes to the new primary: clients resumed earlier would reach the old one while it shuts down. A
 # stopped container counts as resumed. `LeftoverPause` searches the state file for "the guard " and "the guard let ".
+# The time limit includes the wait for open transactions. From "h" on, at most $10 seconds of it are left.
 # Each "+" adds PAUSE_EXTENSION (cluster/pooler_pause.py) to the time limit.
 # Between "f" and "u" the pools are frozen (cluster/pool_freeze.py), which a reload undoes.
 trap '' HUP PIPE
 umask 077
-note=$1 bound=$2 silence=$3 pooler=$4 proxy=$5 leaving=$6 persistence=$8 patience=$9
+note=$1 bound=$2 silence=$3 pooler=$4 proxy=$5 leaving=$6 persistence=$8 patience=$9 hold=${10}
 began=$(date +%s)
 in_time() { [ $(($(date +%s) - began)) -lt "$bound" ]; }
 asked() { timeout -k 1 "$patience" docker "$@" 2>/dev/null; }
@@ -41,7 +42,11 @@ while :; do
     .) ;;
     f) frozen=yes ;;
     u) frozen='' ;;
-    h) under_way=yes; tell "the switchover was requested" ;;
+    h)
+      under_way=yes held_until=$(($(date +%s) - began + hold))
+      [ "$bound" -le "$held_until" ] || bound=$held_until
+      tell "the switchover was requested"
+      ;;
     +) extended=yes bound=$((bound + 10)); tell "the pause was extended to $bound s for a checkpoint" ;;
     r) asked_to=yes why="RESUME failed on the PgBouncer console"; break ;;
     d) rm -f "$note"; exit 0 ;;

@@ -52,6 +52,10 @@ def declarations_of(command: Command) -> tuple[Declaration, ...]:
     return getattr(command.callback, _ATTRIBUTE, ())
 
 
+def takes_lock(command: Command) -> bool:
+    return any(needs.takes_lock for each in declarations_of(command) for needs in each.sessions)
+
+
 def runnable_commands(command: Command, path: str) -> Iterator[tuple[str, Command]]:
     """Yield this command and its subcommands with their full names, except mere groups."""
     if command.callback is not None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
@@ -11,10 +12,11 @@ from typing import Annotated, Any
 
 import typer
 
+from kbpg.cli.declarations import takes_lock
 from kbpg.common.errors import UsageError
 from kbpg.common.local import DEFAULT_INVENTORY, INVENTORY_VARIABLE
 from kbpg.common.secret import MASK, Secret, may_be_secret, should_mask_setting_value
-from kbpg.engine.options import Options
+from kbpg.engine.options import CUT_TRANSACTIONS_FLAG, Options
 
 
 def command_group(text: str | None = None, *, no_args_is_help: bool = True) -> typer.Typer:
@@ -191,12 +193,50 @@ def _declare_global_options(
     """Never called: typer reads the options from its signature."""
 
 
+def _declare_cut_option(
+    cut_transactions: Annotated[
+        bool,
+        _global_option(CUT_TRANSACTIONS_FLAG, text="Terminate long transactions instead of refusing to run."),
+    ] = False,
+) -> None:
+    """Never called, as above."""
+
+
+COMMANDS_THAT_CUT = frozenset(
+    {
+        "apply-all",
+        "step",
+        "config set",
+        "config unset",
+        "credentials rotate",
+        "credentials resume-rotation",
+        "diagnose repair",
+        "images update",
+        "images rollback",
+        "maintenance run",
+        "move-data",
+        "reboot",
+        "restart",
+        "site switchover",
+        "switchover",
+        "upgrade",
+        "upgrade undo",
+    }
+)
+"""Their help lists `--cut-transactions`. A refusal prints it, so every command with the lock accepts it."""
+
+
 def add_global_options_recursively(command: Any, path: str) -> Any:
     """Add the global options to a command and all its subcommands, and return it.
 
     `path` is the command's name, including its groups.
     """
     add_global_options(command, limited=path in COMMANDS_WITH_LIMIT)
+    if takes_lock(command):
+        (option,) = _option_parameters(_declare_cut_option)
+        option = copy.copy(option)
+        option.hidden = path not in COMMANDS_THAT_CUT
+        command.params.append(option)
     if _rejects_limit(path, command):
         command.invoke = partial(_invoke_unless_limit_given, path, command.invoke)
     for name, each in getattr(command, "commands", {}).items():
@@ -210,17 +250,17 @@ def add_global_options(command: Any, *, limited: bool = False) -> None:
     An option is skipped if the command already defines one with the same name.
     """
     taken = {name for param in command.params for name in param.opts}
-    shared = [param for param in _global_option_parameters() if not taken & set(param.opts)]
+    shared = [param for param in _option_parameters(_declare_global_options) if not taken & set(param.opts)]
     universal = [param for param in shared if param.name != "host"]
     command.params += shared if limited else universal
     command.format_options = partial(_format_options_help, command, {param.name for param in universal})
 
 
 @cache
-def _global_option_parameters() -> list[Any]:
-    """Return typer's parameter objects for the global options. Building them is slow, so commands share them."""
+def _option_parameters(declaration: Callable[..., None]) -> list[Any]:
+    """Return typer's parameter objects for these options. Building them is slow, so commands share them."""
     template = typer.Typer(add_completion=False)
-    template.command()(_declare_global_options)
+    template.command()(declaration)
     return list(typer.main.get_command(template).params)
 
 

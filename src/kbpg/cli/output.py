@@ -232,7 +232,10 @@ def _hint_after_failure(report: Report) -> str:
     for outcome in report.outcomes_with_status(Status.FAILED):
         if isinstance(outcome.error, (WriteOutage, StartFailed)):  # these were rolled back
             return outcome.error.hint or "kbpg diagnose"
-    if report.outcomes_with_status(Status.CHANGED):
+    has_changed = bool(report.outcomes_with_status(Status.CHANGED))
+    if refusal := report.long_transactions:
+        return f"{'completed changes are kept' if has_changed else 'nothing was changed'}; {refusal.hint}"
+    if has_changed:
         return "completed changes are kept; run the same command again to continue"
     return "nothing was changed; fix the cause and run the same command again"
 

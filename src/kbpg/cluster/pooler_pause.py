@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, TypeVar
@@ -18,11 +18,10 @@ from kbpg.cluster.login_burst import await_end_of_login_burst
 from kbpg.cluster.pool_freeze import PoolFreeze
 from kbpg.cluster.process_pause import RESUME_TIMEOUT, ProcessPause
 from kbpg.cluster.workflow import OpeningSession, UnfinishedWork
-from kbpg.common.errors import HostError, KbpgError, NotConverged
+from kbpg.common.errors import HostError, KbpgError
 from kbpg.common.local import detached_script, load_host_script
 from kbpg.common.parallel import parallel_map, run_in_background
 from kbpg.common.phases import Begins, Phase, Progress
-from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport import sql
@@ -35,75 +34,10 @@ from kbpg.services.docker import (
     signal_container_command,
 )
 from kbpg.services.layout import HAPROXY, PGBOUNCER
-from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import PAUSE_STATE
 
 if TYPE_CHECKING:
     from kbpg.engine.options import Options
-
-
-# --- Long transactions ---
-# PAUSE would wait for them, and so would all other clients.
-
-
-LONG_TRANSACTION_TIMEOUT = 30.0
-"""Seconds to wait, before pausing, until no long transaction is open."""
-INTERVAL = 0.5
-"""Seconds between polls."""
-
-# A transaction is long after one second; shorter ones do not prolong the pause noticeably. For clients of a proxy
-# the address is the proxy's. The statement text is never selected, because it may contain data.
-_LONG_TRANSACTIONS_QUERY = (
-    "select pid, usename, datname, state, extract(epoch from clock_timestamp() - xact_start)::int,"
-    " host(client_addr) from pg_stat_activity where backend_type = 'client backend' and pid <> pg_backend_pid()"
-    " and xact_start < clock_timestamp() - interval '1 s' and usename is not null order by xact_start"
-)
-
-
-@dataclass(frozen=True)
-class OpenTransaction:
-    """A transaction on the primary that came through `proxy` and has been open for `seconds`."""
-
-    pid: int
-    user: str
-    database: str
-    state: str
-    seconds: int
-    proxy: str
-
-    def describe(self) -> str:
-        return (
-            f"pid {self.pid}: {self.user} on {self.database} through {self.proxy}, {self.state}, "
-            f"open for {self.seconds} s"
-        )
-
-
-def list_long_transactions(runtime: Runtime, leader: str, proxies: Sequence[str]) -> list[OpenTransaction]:
-    """Return the long transactions on `leader` that came through these proxies, oldest first."""
-    fact = RowsFact(
-        runtime.context.superuser_login(), "open transactions", _LONG_TRANSACTIONS_QUERY, live=True
-    )
-    rows = runtime.read(fact, leader) or ()
-    names = {str(runtime.context.inventory.host(name).address): name for name in proxies}
-    return [
-        OpenTransaction(int(pid), str(user), str(database), str(state), int(seconds), names[str(address)])
-        for pid, user, database, state, seconds, address in rows
-        if str(address) in names
-    ]
-
-
-def await_no_long_transactions(runtime: Runtime, leader: str, proxies: Sequence[str]) -> None:
-    """Wait until no long transaction is open. Raises `NotConverged`, listing them, on timeout."""
-    for attempt, _ in enumerate(Poll(LONG_TRANSACTION_TIMEOUT, INTERVAL)):
-        if not (found := list_long_transactions(runtime, leader, proxies)):
-            return
-        if attempt == 0:
-            runtime.report(f"waiting for {len(found)} open transactions, such as {found[0].describe()}")
-    raise NotConverged(
-        f"timed out after {LONG_TRANSACTION_TIMEOUT:g} s waiting for transactions on {leader}; nothing was changed",
-        detail=[each.describe() for each in found],
-        hint=f"wait for them to finish, or terminate one: select pg_terminate_backend({found[0].pid})",
-    )
 
 
 # --- Pause guard ---
@@ -118,7 +52,7 @@ HEARTBEAT_INTERVAL = 0.5
 HEARTBEAT_TIMEOUT = 3
 """Seconds without a heartbeat before the guard acts: a network cut is silent; a busy controller may miss a few."""
 MAX_PAUSE_SECONDS = 20
-"""Maximum duration of a pause in seconds, unless kbpg extends it for a checkpoint; measured: 2 s."""
+"""Seconds that a pause may last after the open transactions, unless a checkpoint extends it; measured: 2 s."""
 PAUSE_EXTENSION = 10
 """Seconds that each extension adds; also in pause-guard.sh."""
 GUARD_START_TIMEOUT = 10.0
@@ -170,9 +104,14 @@ class PauseGuard:
 
 
 def pause_time_limit(context: Context) -> int:
-    """Return the time limit of a pause: `MAX_PAUSE_SECONDS`, or less if query_wait_timeout would expire first."""
+    """Return `MAX_PAUSE_SECONDS`, or less if query_wait_timeout would expire first."""
     wait_timeout = context.inventory.pgbouncer.query_wait_timeout
     return max(2, min(MAX_PAUSE_SECONDS, int(wait_timeout * 2 / 3))) if wait_timeout else MAX_PAUSE_SECONDS
+
+
+def longest_pause(context: Context) -> int:
+    """Return the seconds after which a guard resumes its PgBouncer in any case, unless the pause is extended."""
+    return context.inventory.pgbouncer.transaction_wait_seconds + pause_time_limit(context)
 
 
 def start_pause_guard(context: Context, host: Writer, doing: str, leaving: str = "") -> PauseGuard:
@@ -180,9 +119,10 @@ def start_pause_guard(context: Context, host: Writer, doing: str, leaving: str =
 
     `doing` is logged in the state file. `leaving` is the primary to be demoted, or "" if it stays the primary.
     """
-    limits, retries = (pause_time_limit(context), HEARTBEAT_TIMEOUT), (RESUME_RETRY_SECONDS, DOCKER_TIMEOUT)
+    limits = (longest_pause(context), HEARTBEAT_TIMEOUT)
+    retries = (RESUME_RETRY_SECONDS, DOCKER_TIMEOUT)
     words = (PAUSE_STATE.path(context), *limits, PGBOUNCER, HAPROXY, leaving, doing, *retries)
-    argv = detached_script(_GUARD_SCRIPT, "kbpg-guard", *words)
+    argv = detached_script(_GUARD_SCRIPT, "kbpg-guard", *words, pause_time_limit(context))
     return PauseGuard(
         host.start_background(
             argv, shown="run the pause guard", marker=MARKER, timeout=GUARD_START_TIMEOUT, guarded=True
@@ -204,7 +144,7 @@ class LeftoverPause:
     def extra_seconds(self) -> int:
         return PAUSE_EXTENSION * sum("the pause was extended" in line for line in self.lines)
 
-    def may_still_be_active(self, now: float) -> bool:
+    def may_still_be_active(self, context: Context, now: float) -> bool:
         """Return whether the pause and its guard may still be active at `now` (Unix time)."""
         if any("the guard " in line for line in self.lines):
             return False
@@ -212,7 +152,7 @@ class LeftoverPause:
             began = datetime.fromisoformat(self.lines[0].split()[0])
         except ValueError:
             return False
-        return now - began.timestamp() < MAX_PAUSE_SECONDS + self.extra_seconds + GUARD_START_TIMEOUT
+        return now - began.timestamp() < longest_pause(context) + self.extra_seconds + GUARD_START_TIMEOUT
 
 
 def parse_pause_state_file(text: str | None) -> LeftoverPause | None:
@@ -224,7 +164,7 @@ def parse_pause_state_file(text: str | None) -> LeftoverPause | None:
 
 
 TRANSACTION_TIMEOUT = 2.5
-"""Seconds for transactions in flight to finish; all other clients wait for them."""
+"""Seconds for short transactions to finish, and for PAUSE to take effect."""
 SECONDS_PER_CONNECTION = 0.01
 """Added for each server connection: PAUSE closes the idle ones at once, and their exits slow down the primary.
 Measured on two cores: about 200 exits a second."""
@@ -269,7 +209,7 @@ class PgBouncerControl:
         self._lock = threading.Lock()
         self._guard: PauseGuard | None = None
         self._processes: list[ProcessPause] = []
-        self._time_limit = pause_time_limit(context)
+        self._time_limit = longest_pause(context)
         self.over = False
 
     def prepare_pause(self, doing: str, leaving: str) -> None:
@@ -277,8 +217,8 @@ class PgBouncerControl:
         import psycopg
 
         # If the pause is extended even further, the guard sends RESUME
-        longest_pause = self._time_limit + self._context.inventory.pgbouncer.query_wait_timeout
-        seconds = GUARD_START_TIMEOUT + longest_pause + 2 * RESUME_TIMEOUT
+        extended_pause = self._time_limit + self._context.inventory.pgbouncer.query_wait_timeout
+        seconds = GUARD_START_TIMEOUT + extended_pause + 2 * RESUME_TIMEOUT
         login = pgbouncer.console_login(self._context)
         try:
             for_pause = self._stack.enter_context(pgbouncer.open_console(self._host, login, seconds))
@@ -394,14 +334,16 @@ class PoolerPause:
         self._left_out: dict[str, str] = {}
         self._ended = threading.Event()
         self.since = 0.0
-        self.transaction_timeout = TRANSACTION_TIMEOUT
+        self.ends = 0.0
+        """The monotonic time at which the guards resume the clients. It is known from `hold` on."""
+        self.short_timeout = TRANSACTION_TIMEOUT
 
     def __enter__(self) -> PoolerPause:
         runtime = self._runtime
         connections = parallel_map(
             lambda name: await_end_of_login_burst(runtime.context, runtime.hosts[name]), list(self.each)
         )
-        self.transaction_timeout = transaction_timeout(runtime.context, sum(connections))
+        self.short_timeout = transaction_timeout(runtime.context, sum(connections))
         self._progress.begin(PausePhase.START_GUARDS)
         run_in_background(self._send_heartbeats, unattended=True)
         try:
@@ -443,33 +385,38 @@ class PoolerPause:
             for clients in list(self.each.values()):
                 clients.send_heartbeat()
 
-    def pause(self, *, cut: bool = False) -> bool:
-        """Pause all PgBouncers once their transactions have finished, and return whether they are paused.
-
-        If a transaction outlasts `transaction_timeout`, all are resumed, unless `cut` is set. Raises `HostError` if a
-        guard is gone, or if PAUSE is rejected and `lenient` is not set.
-        """
+    def pause(self) -> None:
+        """Send PAUSE to all PgBouncers. New transactions wait from now on, and open ones continue."""
         self._progress.begin(PausePhase.PAUSE_CLIENTS)
         self.since = time.monotonic()
         self._run_per_proxy_in_parallel(lambda clients: clients.pause())
         self._progress.begin(PausePhase.DRAIN)
-        ends = time.monotonic() + self.transaction_timeout
-        quiet = all(
-            self._run_per_proxy_in_parallel(lambda clients: self._await_pause_or_skip(clients, ends)).values()
-        )
-        if not quiet and not cut:
-            self.resume_clients()
-            return False
+
+    def wait_until_paused(self, ends: float) -> bool:
+        """Return whether all transactions finished by `ends` (monotonic).
+
+        Raises `HostError` if PAUSE is rejected and `lenient` is not set.
+        """
+        results = self._run_per_proxy_in_parallel(lambda clients: self._await_pause_or_skip(clients, ends))
+        return all(results.values())
+
+    def wait_briefly(self) -> bool:
+        return self.wait_until_paused(time.monotonic() + self.short_timeout)
+
+    def hold(self) -> None:
+        """Tell the guards that the work begins for which clients are paused. Raises `HostError` if one is gone."""
         lost = [name for name, clients in self.each.items() if not clients.announce_switchover()]
         if lost:
             raise HostError(lost[0], "lost contact with the PgBouncer pause guard; nothing was changed")
+        context = self._runtime.context
+        self.ends = min(time.monotonic() + pause_time_limit(context), self.since + longest_pause(context))
         self._progress.begin(PausePhase.HOLD)
-        return True
 
     def extend(self) -> None:
         """Raise the guards' time limit by `PAUSE_EXTENSION`."""
         for clients in self.each.values():
             clients.extend()
+        self.ends += PAUSE_EXTENSION
 
     def resume_clients(self, name: str | None = None) -> None:
         """Resume one PgBouncer, or all of them. Never raises."""
@@ -502,57 +449,6 @@ class PoolerPause:
         return {name: future.result() for name, future in running.items()}
 
 
-# --- Pausing between long transactions ---
-
-
-PAUSE_ATTEMPTS = 3
-"""How many times PAUSE is tried, each time after waiting until no long transaction is open."""
-
-
-@dataclass(frozen=True)
-class PauseOptions:
-    """How to pause the PgBouncers.
-
-    `cut`: abort transactions that do not finish. `lenient`: report and skip a PgBouncer that cannot be paused.
-    `without`: proxies to skip.
-    """
-
-    cut: bool = False
-    lenient: bool = False
-    without: Sequence[str] = ()
-
-
-LENIENT_PAUSE = PauseOptions(lenient=True)
-"""The options for a rollout, which may be what repairs a broken PgBouncer."""
-
-
-@contextmanager
-def pause_clients(
-    runtime: Runtime, on: str, doing: str, pause_options: PauseOptions, *, stays: bool = False
-) -> Iterator[PoolerPause]:
-    """Keep the connected PgBouncers paused for the duration of the context, and resume them whatever happens in it.
-
-    `on` is the current primary, and `stays` is whether it remains so. `doing` is logged in the state file on each
-    proxy. Raises `NotConverged` if transactions do not finish, or `HostError`; no client is left paused then.
-    """
-    proxies = proxies_with_running_pgbouncer(runtime, pause_options.without)
-    for _ in range(PAUSE_ATTEMPTS):
-        if not pause_options.cut:
-            await_no_long_transactions(runtime, on, proxies)
-        with PoolerPause(
-            runtime, proxies, doing, "" if stays else on, lenient=pause_options.lenient
-        ) as clients:
-            if clients.pause(cut=pause_options.cut):
-                yield clients
-                return
-    raise NotConverged(
-        f"transactions did not finish within {clients.transaction_timeout:g} s in {PAUSE_ATTEMPTS} attempts to "
-        "pause PgBouncer; its clients were resumed",
-        hint="run the same command again, or for a rotation kbpg credentials resume-rotation; "
-        "that and kbpg switchover take --cut-transactions, which terminates them",
-    )
-
-
 # --- Leftover pauses ---
 
 NOT_RUNNING = ("is not running", "No such container")
@@ -577,13 +473,13 @@ def clear_leftover_pauses(runtime: Runtime) -> dict[str, tuple[str, ...]]:
 
 def _await_extended_pause(runtime: Runtime, name: str, left: LeftoverPause) -> LeftoverPause:
     """Let a guard finish that still holds clients during a long checkpoint. Return its state file afterwards."""
-    if not (left.extra_seconds and left.may_still_be_active(time.time())):
+    if not (left.extra_seconds and left.may_still_be_active(runtime.context, time.time())):
         return left
     runtime.report(f"{name}: waiting for an interrupted switchover or restart to finish")
-    for _ in runtime.poll(MAX_PAUSE_SECONDS + left.extra_seconds, each=[name]):
+    for _ in runtime.poll(longest_pause(runtime.context) + left.extra_seconds, each=[name]):
         if file := runtime.read(PAUSE_STATE.fact(runtime.context), name):
             left = parse_pause_state_file(file.text) or left
-        if not left.may_still_be_active(time.time()):
+        if not left.may_still_be_active(runtime.context, time.time()):
             break
     return left
 

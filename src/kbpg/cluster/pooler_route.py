@@ -10,14 +10,15 @@ from kbpg.engine.model import Runtime
 from kbpg.services import pgbouncer
 
 RETURN_TIMEOUT = 15.0
-"""Seconds for PgBouncer to return to its own HAProxy. That takes 3 s, and then the end of each open transaction."""
+"""Seconds for PgBouncer to return to its own HAProxy. That takes 3 s; open transactions add to it."""
 POLL_INTERVAL = 0.5
 
 
 def await_local_routes(runtime: Runtime, proxies: Iterable[str]) -> list[str]:
     """Wait until the PgBouncers of these proxies use no other proxy's HAProxy. Return those that still do."""
     remaining = [name for name in proxies if name in runtime.hosts]
-    for _ in Poll(RETURN_TIMEOUT, POLL_INTERVAL):
+    transaction_wait = runtime.context.inventory.pgbouncer.transaction_wait_seconds
+    for _ in Poll(RETURN_TIMEOUT + transaction_wait, POLL_INTERVAL):
         remaining = [name for name in remaining if _uses_another_proxy(runtime, name)]
         if not remaining:
             break

@@ -8,9 +8,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
+from kbpg.cluster.client_pause import LENIENT_PAUSE, PauseOptions, pause_clients
 from kbpg.cluster.node_progress import poll_while_advancing
 from kbpg.cluster.patroni_change import OutcomeUnknown, request_patroni_change
-from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions, pause_clients
+from kbpg.cluster.replica_drain import draining_replica
 from kbpg.cluster.shutdown import PauseDeadline, checkpoint, prepare_shutdown
 from kbpg.cluster.startup import raise_if_start_keeps_failing, read_startup_error, start_failure
 from kbpg.cluster.switchover import is_standby_leader, resume_when_writable
@@ -86,13 +87,14 @@ def restart_postgresql(runtime: Runtime, pause_options: PauseOptions = LENIENT_P
 
     A primary is restarted in place. The connected PgBouncers are paused according to `pause_options` until a write
     through their proxy succeeds, or until the `PauseDeadline`. Reports and returns, by proxy, why clients may wait
-    longer. Raises `HostError`, or `NotConverged` if transactions do not finish, or `Refused` for a long wait.
+    longer. Raises `HostError`, `LongTransactions`, or `Refused` for a long checkpoint.
     """
     status = read_node(runtime, runtime.place)
     if status is None or not status.is_primary:
         with suppress(HostError):  # a restartpoint shortens both the shutdown and the replay
             checkpoint(runtime, runtime.place)
-        request_restart(runtime, START_TIMEOUT)
+        with draining_replica(runtime, runtime.place):
+            request_restart(runtime, START_TIMEOUT)
         return {}
     return restart_primary_in_place(runtime, partial(request_restart, runtime, START_TIMEOUT), pause_options)
 
@@ -102,7 +104,8 @@ def restart_primary_in_place(
 ) -> dict[str, str]:
     """Call `restart` while clients are paused. For the result and the errors, see `restart_postgresql`."""
     if is_standby_leader(runtime, runtime.place):  # its clients write to the other site
-        restart()
+        with draining_replica(runtime, runtime.place):
+            restart()
         return {}
     checkpoint_seconds = prepare_shutdown(runtime, runtime.place)
     with pause_clients(

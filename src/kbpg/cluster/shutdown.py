@@ -7,7 +7,7 @@ import threading
 import time
 from contextlib import suppress
 
-from kbpg.cluster.pooler_pause import PAUSE_EXTENSION, PoolerPause, pause_time_limit
+from kbpg.cluster.pooler_pause import PoolerPause, pause_time_limit
 from kbpg.common.errors import HostError, Refused
 from kbpg.common.meter import format_estimate
 from kbpg.common.parallel import run_in_background
@@ -146,8 +146,10 @@ class PauseDeadline:
         self._watch = CheckpointerWatch(runtime, primary, "last checkpoint", expected_seconds)
         self._limit = pause_time_limit(runtime.context)
         self._over = threading.Event()
-        self.ends = clients.since + self._limit
-        """The monotonic time at which the guards resume the clients."""
+
+    @property
+    def ends(self) -> float:
+        return self._clients.ends
 
     def __enter__(self) -> PauseDeadline:
         if self._expected_seconds > SHORT_CHECKPOINT:
@@ -169,4 +171,3 @@ class PauseDeadline:
         needed = time.monotonic() + seconds + self._limit
         while self.ends < needed:
             self._clients.extend()
-            self.ends += PAUSE_EXTENSION

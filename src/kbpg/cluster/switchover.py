@@ -6,22 +6,19 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 
 from kbpg.cluster.candidate_preparation import await_current_candidate, prepare_candidates
+from kbpg.cluster.client_pause import LENIENT_PAUSE, PauseOptions, pause_clients
 from kbpg.cluster.patroni_change import (
     PatroniRefused,
     request_patroni_change,
     require_movable_lock,
     wake_patroni,
 )
-from kbpg.cluster.pooler_pause import (
-    LENIENT_PAUSE,
-    PauseOptions,
-    PoolerPause,
-    pause_clients,
-)
+from kbpg.cluster.pooler_pause import PoolerPause
+from kbpg.cluster.replica_drain import draining_replica
 from kbpg.cluster.replicas import (
     Candidate,
     await_replicas_eligible,
@@ -48,6 +45,7 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import POLL_INTERVAL, Runtime
 from kbpg.engine.transport import sql
 from kbpg.engine.transport.host import Reader
+from kbpg.services.client_sessions import SessionReader
 from kbpg.services.hooks import ServiceHooks
 from kbpg.services.patroni import NodeFact, following_replicas, member_name
 
@@ -282,7 +280,7 @@ def switchover(
 
     The connected PgBouncers are paused according to `pause_options`, and each resumes as soon as a write through its
     proxy succeeds. Raises `Refused` or `UsageError` without a candidate, `Refused` if clients would wait too long,
-    `NotConverged` if nothing was done or no node was promoted in time, and `HostError`.
+    `LongTransactions`, `NotConverged` if no node was promoted in time, and `HostError`.
     """
     require_movable_lock(runtime)
     require_not_stalled(runtime, leaving)
@@ -290,6 +288,27 @@ def switchover(
     if is_standby_leader(runtime, leaving):
         return _switch_standby_leader(runtime, leaving, candidate.name)
     prepare_candidates(runtime, leaving, to)
+    to = to or _candidate_to_drain(runtime, candidate)
+    with draining_replica(runtime, to) if to else nullcontext():
+        done = _pause_and_switch_over(runtime, leaving, to, pause_options)
+    runtime.report(done.format_phase_times())
+    for name, seconds in done.waited.items():
+        runtime.report(f"{done.leader} is the primary; clients of {name} waited {seconds:.1f} s")
+    Progress(runtime.report).begin(SwitchoverPhase.CONFIRM)
+    _await_patroni_confirmation(runtime, leaving, done.leader)
+    return done
+
+
+def _candidate_to_drain(runtime: Runtime, best: Candidate) -> str:
+    """A promotion closes the read-only sessions. If a replica has a transaction, the winner must be known before."""
+    sessions = SessionReader(runtime, runtime.context.topology.promotable, proxies=()).read()
+    has_reads = any(each.in_transaction and not each.row.is_on_primary for each in sessions)
+    return best.name if has_reads else ""
+
+
+def _pause_and_switch_over(
+    runtime: Runtime, leaving: str, to: str, pause_options: PauseOptions
+) -> SwitchoverResult:
     named = _await_ready_replicas(runtime, leaving, to)
     doing = f"switchover from {leaving}" + (f" to {named}" if named else "")
     progress = Progress(runtime.report)
@@ -298,17 +317,12 @@ def switchover(
     checkpoint_seconds = prepare_shutdown(runtime, leaving)
     if time.monotonic() - checked_at > SHORT_CHECKPOINT:
         named = _await_ready_replicas(runtime, leaving, to)
-    with pause_clients(runtime, leaving, doing, pause_options) as clients:
+    candidates = [named] if named else runtime.context.topology.promotable
+    with pause_clients(runtime, leaving, doing, pause_options, replicas=candidates) as clients:
         progress.begin(SwitchoverPhase.REQUEST)
         with PauseDeadline(runtime, leaving, clients, checkpoint_seconds) as deadline:
             done = _switch_over_while_paused(runtime, leaving, named, clients, deadline)
-    done = replace(done, problems={**done.problems, **clients.problems})
-    runtime.report(done.format_phase_times())
-    for name, seconds in done.waited.items():
-        runtime.report(f"{done.leader} is the primary; clients of {name} waited {seconds:.1f} s")
-    progress.begin(SwitchoverPhase.CONFIRM)
-    _await_patroni_confirmation(runtime, leaving, done.leader)
-    return done
+    return replace(done, problems={**done.problems, **clients.problems})
 
 
 def _await_candidate(runtime: Runtime, leaving: str, to: str) -> Candidate:

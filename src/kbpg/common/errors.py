@@ -22,6 +22,7 @@ The hierarchy::
     ├── WriteOutage                    a change interrupted writes for longer than announced
     ├── LockHeld                       another kbpg is changing these hosts
     └── Refused                        the operation would put data or credentials at risk
+        └── LongTransactions           it would have to cut a transaction
 
 All commands share the exit codes: 0 converged or healthy; 1 failed or critical; 2 invalid usage, inventory or
 credentials (nothing was changed); 3 `plan` found changes, `config show` found a difference or a pending restart, or
@@ -166,6 +167,14 @@ class LockHeld(KbpgError):
 
 class Refused(KbpgError):
     """kbpg refuses the operation because it would put data or credentials at risk."""
+
+
+class LongTransactions(Refused):
+    """A transaction does not finish. That is no fault of a change, so it calls for no rollback."""
+
+    def __init__(self, message: str, *, detail: Sequence[str], command: str) -> None:
+        hint = f"try again later, or terminate such transactions: {command}"
+        super().__init__(message, detail=detail, hint=hint)
 
 
 def describe_os_error(error: OSError) -> str:

@@ -119,6 +119,7 @@ class WriteCanary:
         self._announced: dict[str, Impact] = {}
         self._excused = float("-inf")
         self._is_switching_over = False
+        self._announced_wait = 0.0
         self.ways: tuple[Route, ...] = ()
         self.error: WriteOutage | None = None
 
@@ -170,6 +171,7 @@ class WriteCanary:
         """
         for way in self.ways:
             way.longest_gap = 0.0
+        self._announced_wait = 0.0
         self._is_switching_over = True
         try:
             yield
@@ -179,15 +181,17 @@ class WriteCanary:
         if not self.verify_writes_since(time.monotonic()):
             self.raise_on_write_outage()
         longest = max((way.longest_gap for way in self.ways), default=0.0)
-        if longest > MAX_WRITE_GAP + self._switchover_seconds:
+        expected = self._switchover_seconds + self._announced_wait
+        if longest > MAX_WRITE_GAP + expected:
             report(
                 f"warning: the switchover has succeeded, but writes waited for {longest:.0f} s "
-                f"instead of at most {self._switchover_seconds:.0f} s"
+                f"instead of at most {expected:.0f} s"
             )
 
     def expect_downtime(self, seconds: float) -> None:
         """Count the current change's downtime only from this many seconds from now."""
         self._excused = max(self._excused, time.monotonic() + seconds)
+        self._announced_wait = max(self._announced_wait, seconds)
 
     def raise_on_write_outage(self) -> None:
         """Raise an error if writes that worked before have been unavailable for longer than expected."""

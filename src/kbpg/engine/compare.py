@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
-from kbpg.common.errors import KbpgError
+from kbpg.common.errors import KbpgError, LongTransactions
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.lock import to_user_error
-from kbpg.engine.model import Change, Impact, Placed, Stage, Status, Step, Unknown
+from kbpg.engine.model import Change, Impact, Interruption, Placed, Stage, Status, Step, Unknown
 
 if TYPE_CHECKING:
     from kbpg.inventory.admissions import Admission
@@ -29,6 +29,7 @@ class Comparison:
     lines: tuple[str, ...] = ()
     admissions: tuple[Admission, ...] = ()
     not_known: NotKnown | None = field(default=None, compare=False)
+    interruption: Interruption = field(default_factory=Interruption)
 
     @property
     def is_unknown(self) -> bool:
@@ -73,7 +74,9 @@ def _compare_states(placed: Placed, facts: Facts) -> Comparison:
         admissions = tuple(resource.admissions(facts))
         return Comparison(placed, None, lines=notes, admissions=admissions)
     change = Change(have, want)
-    return Comparison(placed, change, resource.impact(change, facts), tuple(resource.diff(change, facts)))
+    impact = resource.impact(change, facts)
+    lines = tuple(resource.diff(change, facts))
+    return Comparison(placed, change, impact, lines, interruption=resource.interruption(change, facts))
 
 
 # --- Results and progress ---
@@ -93,6 +96,7 @@ class ResourceOutcome:
     commands: tuple[str, ...] = ()
     admissions: tuple[Admission, ...] = ()
     not_known: NotKnown | None = field(default=None, compare=False)
+    interruption: Interruption = field(default_factory=Interruption, compare=False)
 
     @classmethod
     def from_comparison(
@@ -119,6 +123,7 @@ class ResourceOutcome:
             commands,
             found.admissions,
             found.not_known,
+            found.interruption,
         )
 
     @property
@@ -145,6 +150,16 @@ class Report:
     @property
     def admissions(self) -> list[Admission]:
         return list(dict.fromkeys(each for outcome in self.outcomes for each in outcome.admissions))
+
+    @property
+    def interruption(self) -> Interruption:
+        return Interruption.combine([outcome.interruption for outcome in self.outcomes])
+
+    @property
+    def long_transactions(self) -> LongTransactions | None:
+        """The refusal that has stopped the run, if that was the cause."""
+        errors = (outcome.error for outcome in self.outcomes)
+        return next((error for error in errors if isinstance(error, LongTransactions)), None)
 
     @property
     def has_failures(self) -> bool:

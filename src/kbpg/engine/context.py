@@ -49,11 +49,20 @@ class SiblingCluster:
 
 
 @dataclass(frozen=True)
+class TransactionPolicy:
+    """Whether the user has agreed to terminate long transactions, and the command that would give that consent."""
+
+    may_cut: bool = False
+    cut_command: str = "add --cut-transactions"
+
+
+@dataclass(frozen=True)
 class Context:
     """Everything that determines the desired state: inventory, credentials, certificates and capabilities.
 
     `inventory` is the one in effect. Where the cluster cannot follow the file yet, `declared` has the file's.
-    A command's own choices do not belong here: pass them to the steps that need them.
+    A command's own choices do not belong here: pass them to the steps that need them. The exceptions are `scope` and
+    `transactions`, which any step or operation may need.
     """
 
     inventory: Inventory
@@ -63,6 +72,7 @@ class Context:
     capabilities: Capabilities
     etcd_certificates: ExternalCertificates | None = None
     scope: Scope = Scope()
+    transactions: TransactionPolicy = field(default=TransactionPolicy(), compare=False)
     sibling: SiblingCluster | None = None
     accepts_both_tls_modes: bool = False
     image_updates: Mapping[str, str] = field(default_factory=dict, hash=False)

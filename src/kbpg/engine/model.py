@@ -215,6 +215,45 @@ class Impact(IntEnum):
         return self.name.lower()
 
 
+@dataclass(frozen=True)
+class Interruption:
+    """The services with client sessions that a change stops, by host. It is false if there are none."""
+
+    primary: bool = False
+    replicas: frozenset[str] = frozenset()
+    haproxies: frozenset[str] = frozenset()
+    pgbouncers: frozenset[str] = frozenset()
+
+    @classmethod
+    def of_proxies(cls, names: Iterable[str]) -> Interruption:
+        hosts = frozenset(names)
+        return cls(haproxies=hosts, pgbouncers=hosts)
+
+    @classmethod
+    def combine(cls, parts: Sequence[Interruption]) -> Interruption:
+        return cls(
+            primary=any(each.primary for each in parts),
+            replicas=frozenset(name for each in parts for name in each.replicas),
+            haproxies=frozenset(name for each in parts for name in each.haproxies),
+            pgbouncers=frozenset(name for each in parts for name in each.pgbouncers),
+        )
+
+    def __bool__(self) -> bool:
+        return self != Interruption()
+
+    def __str__(self) -> str:
+        if self.primary:
+            return "the primary"
+        if both := self.haproxies & self.pgbouncers:
+            return f"the proxy on {', '.join(sorted(both))}"
+        if self.haproxies:
+            return f"HAProxy on {', '.join(sorted(self.haproxies))}"
+        return f"PgBouncer on {', '.join(sorted(self.pgbouncers))}"
+
+
+STOPS_PRIMARY: Final = Interruption(primary=True)
+
+
 class Status(StrEnum):
     """The result of comparing or fixing a resource."""
 
@@ -303,6 +342,10 @@ class Resource(ABC):
     def impact(self, change: Change, facts: Facts) -> Impact:
         """Return how the fix will affect clients."""
         return Impact.NONE
+
+    def interruption(self, change: Change, facts: Facts) -> Interruption:
+        """Return what the fix stops, if a long transaction can prevent that. A run checks it before any change."""
+        return Interruption(primary=self.impact(change, facts) is Impact.SWITCHOVER)
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
         """Return the difference as lines to display."""

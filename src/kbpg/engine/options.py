@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass, field
+import shlex
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kbpg.common.local import DEFAULT_INVENTORY, INVENTORY_VARIABLE, STATE_DIRECTORY
+from kbpg.common.local import DEFAULT_INVENTORY, INVENTORY_VARIABLE, STATE_DIRECTORY, format_kbpg_command
 from kbpg.engine.capability import Capabilities
 from kbpg.engine.transport.options import ConnectOptions
 
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
     from kbpg.common.secret import Mask
     from kbpg.engine.journal import Journal
     from kbpg.engine.needs import Needs
+
+CUT_TRANSACTIONS_FLAG = "--cut-transactions"
 
 
 @dataclass
@@ -37,9 +40,10 @@ class Options(ConnectOptions):
 
     `limit` selects hosts; empty means all. `words` is the command line without secrets.
 
-    Like `yes`, four options give the user's consent to what any session of the command would otherwise refuse, at
-    either site: `ignore_unfinished` for `Effect.RESTORES_PRIMARY`, `without` for `Effect.LEAVES_OUT_LOST_HOSTS`, and
-    `allow_revert` and `allow_superseded` for outdated files. Any other flag is an argument, or part of the `Needs`.
+    Like `yes`, five options give the user's consent to what any session of the command would otherwise refuse, at
+    either site: `ignore_unfinished` for `Effect.RESTORES_PRIMARY`, `without` for `Effect.LEAVES_OUT_LOST_HOSTS`,
+    `allow_revert` and `allow_superseded` for outdated files, and `cut_transactions`. Any other flag is an argument,
+    or part of the `Needs`.
     """
 
     capabilities: Capabilities = field(kw_only=True)
@@ -53,7 +57,10 @@ class Options(ConnectOptions):
     without: tuple[str, ...] = ()
     allow_revert: bool = False
     allow_superseded: bool = False
+    cut_transactions: bool = False
     words: tuple[str, ...] = ()
+    continuation: tuple[str, ...] | None = None
+    """The words of the command that continues this one after a refusal, if repeating it would not."""
     declared_needs: tuple[Needs, ...] | None = None
     """Those of the running command; None outside the command line."""
     run: RunState = field(default_factory=RunState, repr=False)
@@ -63,6 +70,18 @@ class Options(ConnectOptions):
         for mask in reversed(self.run.masks):  # a newer secret may contain an older one
             text = mask(text)
         return text
+
+    def continued_by(self, *words: str) -> Options:
+        return replace(self, continuation=(*words, "--yes") if self.yes else words)
+
+    @property
+    def cut_command(self) -> str:
+        """The command that does the remaining work, and terminates long transactions."""
+        if self.continuation:
+            return format_kbpg_command(self.inventory_path, *self.continuation, CUT_TRANSACTIONS_FLAG)
+        end_of_options = self.words.index("--") if "--" in self.words else len(self.words)
+        words = [*self.words[:end_of_options], CUT_TRANSACTIONS_FLAG, *self.words[end_of_options:]]
+        return shlex.join(["kbpg", *words])
 
     @property
     def inventory_path(self) -> Path:

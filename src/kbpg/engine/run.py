@@ -25,6 +25,7 @@ from kbpg.engine.model import (
     CLUSTER,
     CONTROLLER,
     Impact,
+    Interruption,
     ParallelRollout,
     Placed,
     RecordingWriter,
@@ -214,6 +215,7 @@ class Run:
     `watched` enables the write canary. Callers turn it off when clients are paused anyway. With `adopting`, it
     allows for a PgBouncer that kbpg cannot pause.
     `before_switchover` is called before the first change of a run that will switch over, and may raise to cancel it.
+    So is `before_interruption`, with all that the run will stop. A rollback has neither.
     """
 
     def __init__(
@@ -227,7 +229,9 @@ class Run:
         watched: bool = True,
         adopting: bool = False,
         before_switchover: Callable[[Runtime], None] = lambda runtime: None,
+        before_interruption: Callable[[Runtime, Interruption], None] = lambda runtime, interruption: None,
     ) -> None:
+        self._before_interruption = before_interruption
         self._before_switchover = before_switchover
         self.context = context
         self.listener = listener or NullListener()
@@ -279,9 +283,8 @@ class Run:
         for (step, _), stage in zip(rest, compared, strict=True):
             for found in stage:
                 self._report_obstacles(step, found)
-        impacts = {found.impact for stage in compared for found in stage}
-        if Impact.SWITCHOVER in impacts and not self.report.has_failures:
-            self._before_switchover(self.reading.make_runtime(CLUSTER))
+        if not self.report.has_failures:
+            self._announce_changes([found for stage in compared for found in stage])
         ahead = _items_to_prefetch(compared)
         try:
             for step in steps:
@@ -313,6 +316,12 @@ class Run:
             for step, found in compared
             if found.change and not found.is_unknown
         ]
+
+    def _announce_changes(self, compared: Sequence[Comparison]) -> None:
+        runtime = self.reading.make_runtime(CLUSTER)
+        if any(found.impact is Impact.SWITCHOVER for found in compared):
+            self._before_switchover(runtime)
+        self._before_interruption(runtime, Interruption.combine([found.interruption for found in compared]))
 
     # --- Steps and stages ---
 

@@ -12,6 +12,7 @@ from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.consensus_members import remove_member
 from kbpg.cluster.patroni_change import request_patroni_change
 from kbpg.cluster.replicas import find_primary
+from kbpg.cluster.session_rule import require_short_transactions
 from kbpg.common.errors import KbpgError, NotConverged, Refused
 from kbpg.common.wait import Poll
 from kbpg.credentials.certificate_store import require_saved_to_disk
@@ -105,8 +106,16 @@ def _apply_step(bench: RepairContext, repair: Repair) -> str:
     if number:
         require_saved_to_disk(runtime.context.pki, runtime.context.inventory.pki_path)
     context = runtime.context.limited_to(_hosts_for_step(runtime, repair.host))
-    run = Run(context, runtime.hosts, runtime.controller, bench.listener)
+    run = Run(
+        context,
+        runtime.hosts,
+        runtime.controller,
+        bench.listener,
+        before_interruption=require_short_transactions,
+    )
     report = run.apply((step,), [*after, *access_check_steps([step], after)])
+    if refusal := report.long_transactions:
+        raise refusal
     failed = report.outcomes_with_status(Status.FAILED)
     if failed:
         error = failed[0].error

@@ -651,6 +651,9 @@ class Haproxy(Section):
 MIN_COMPUTED_CLIENTS = 2000
 
 
+DEFAULT_TRANSACTION_WAIT = 15
+
+
 class Pgbouncer(Section):
     """PgBouncer's pools (transaction mode)."""
 
@@ -708,6 +711,11 @@ class Pgbouncer(Section):
         description="seconds a query may wait for a server connection; should be longer than a failover takes; 0: no "
         "timeout",
     )
+    transaction_wait: Annotated[Duration, Field(ge=1, le=600)] | None = Field(
+        None,
+        description="seconds that clients are paused at most while open transactions finish before a planned "
+        "restart; up to a quarter of `query_wait_timeout` (null: 15, or that quarter if it is less)",
+    )
     superuser_access: bool = Field(True, description="whether the superuser may connect through PgBouncer")
     isolation: Isolation = Field(
         "idle",
@@ -726,6 +734,15 @@ class Pgbouncer(Section):
     def required_clients(self) -> int:
         """The clients that a proxy of any size must have the memory and open files for."""
         return self.max_client_connections or MIN_COMPUTED_CLIENTS
+
+    @property
+    def max_transaction_wait(self) -> float:
+        """The last checkpoint may take another quarter, which leaves half of the timeout as a margin."""
+        return max(self.query_wait_timeout // 4, 1) if self.query_wait_timeout else math.inf
+
+    @property
+    def transaction_wait_seconds(self) -> int:
+        return self.transaction_wait or int(min(DEFAULT_TRANSACTION_WAIT, self.max_transaction_wait))
 
 
 # --- TLS ---

@@ -328,7 +328,7 @@ def apply_with_rollback(
     *,
     written: bool = False,
 ) -> ApplyResult:
-    """Write the inventory and apply `steps`; roll both back on failure.
+    """Write the inventory and apply `steps`; roll both back on failure, unless a long transaction is its cause.
 
     `forth` creates the run for the new inventory, and `back` for the old one. Raises `UsageError` if the file cannot
     be written, in which case nothing has changed. `written`: the other site's turn has written it.
@@ -336,7 +336,7 @@ def apply_with_rollback(
     if not written:
         edit.write()
     report = forth().apply(steps)
-    if not report.has_failures or not edit.has_changes:
+    if not report.has_failures or not edit.has_changes or report.long_transactions:
         return ApplyResult(report)
     try:
         edit.restore()

@@ -7,9 +7,8 @@ from dataclasses import dataclass
 
 from kbpg.cluster.consensus_members import read_consensus, request_member_removal, take_leadership_from
 from kbpg.cluster.patroni_change import await_stored_configuration
-from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.common.errors import Refused
-from kbpg.engine.model import Runtime
+from kbpg.engine.model import STOPS_PRIMARY, Interruption, Runtime
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.operations import external_etcd, store_rebuild
 from kbpg.operations.consensus_bridge import Bridge
@@ -53,13 +52,15 @@ class StoreOperations:
     def _empty(self, primary: str) -> None:
         store_rebuild.rebuild(self.runtime, RebuildPlan(primary, reset=True))
 
+    @property
+    def password_change_interruption(self) -> Interruption:
+        return Interruption()
+
     def password_change_warning(self) -> str | None:
         """Return what the user must agree to before `change_password`."""
         return None
 
-    def change_password(
-        self, write: WritePatroniFiles, pause_options: PauseOptions, proxies: Runtime
-    ) -> list[str]:
+    def change_password(self, write: WritePatroniFiles, proxies: Runtime) -> list[str]:
         """Do what a reload of Patroni does not, and return lines that describe the impact.
 
         `proxies` has the PgBouncers of all sites.
@@ -98,15 +99,17 @@ class RaftOperations(StoreOperations):
         start_nodes()
         return rebuild.run(rebuild.read_state())
 
+    @property
+    def password_change_interruption(self) -> Interruption:
+        return STOPS_PRIMARY
+
     def password_change_warning(self) -> str | None:
         context = self.runtime.context
         lost = ", ".join(name for name in context.topology.voters if name in context.scope.lost)
         return f"without {lost}, writes are interrupted while the other nodes restart" if lost else None
 
-    def change_password(
-        self, write: WritePatroniFiles, pause_options: PauseOptions, proxies: Runtime
-    ) -> list[str]:
-        return rotate_raft_password(self.runtime, write, pause_options, proxies)
+    def change_password(self, write: WritePatroniFiles, proxies: Runtime) -> list[str]:
+        return rotate_raft_password(self.runtime, write, proxies)
 
     def keep_quorum_without(self, host: str, address: str) -> None:
         take_leadership_from(self.runtime, host)

@@ -14,6 +14,7 @@ from functools import partial
 from kbpg import steps
 from kbpg.cluster.consensus_members import read_consensus
 from kbpg.cluster.node_progress import NodeProgress, poll_while_advancing
+from kbpg.cluster.replica_drain import draining_replica
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import REJOIN_TIMEOUT, restart_primary_in_place
 from kbpg.common.errors import NotConverged, Refused
@@ -98,7 +99,8 @@ class Migration:
             runtime = self._at(name)
             rollout.before_change(runtime, Impact.RESTART)
             if self._old.inventory.has_failover:
-                self._move(runtime)
+                with draining_replica(runtime, name):
+                    self._move(runtime)
             else:
                 restart_primary_in_place(runtime, partial(self._move, runtime))
             rollout.after_change(runtime, Impact.RESTART)

@@ -6,9 +6,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
+from kbpg.cluster.session_rule import require_short_transactions
 from kbpg.cluster.subtransactions import ReplicaAwaitsTransaction
 from kbpg.cluster.switchover_warnings import switchover_warnings
-from kbpg.common.errors import KbpgError, NotConverged
+from kbpg.common.errors import KbpgError, LongTransactions, NotConverged
 from kbpg.engine.compare import ProgressListener, Report
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
@@ -63,6 +64,7 @@ class ContainerRollout:
             self.runtime.controller,
             self.listener,
             before_switchover=_warn_before_switchover,
+            before_interruption=require_short_transactions,
         )
         _raise_first_failure(run.apply(steps))
 
@@ -125,7 +127,7 @@ def _warn_before_switchover(runtime: Runtime) -> None:
 
 def _raise_first_failure(report: Report) -> None:
     for failed in report.outcomes_with_status(Status.FAILED):
-        if isinstance(failed.error, ReplicaAwaitsTransaction):
+        if isinstance(failed.error, ReplicaAwaitsTransaction | LongTransactions):
             raise failed.error
         if failed.error is None:
             raise NotConverged(f"{failed.title} failed", detail=failed.lines)

@@ -16,6 +16,7 @@ from pathlib import PurePosixPath
 from typing import TypeVar
 
 from kbpg.cluster.assessment.host_promises import Service
+from kbpg.cluster.replica_drain import draining_replica
 from kbpg.cluster.replicas import RoomFact
 from kbpg.cluster.restart import restart_primary_in_place
 from kbpg.cluster.shutdown import try_checkpoint
@@ -184,7 +185,8 @@ def _move_node(runtime: Runtime, move: Move, locks: HostLocks) -> None:
         restart_primary_in_place(runtime, partial(_cut_over, runtime, move, progress, locks))
     else:
         try_checkpoint(runtime, runtime.place)
-        _cut_over(runtime, move, progress, locks)
+        with draining_replica(runtime, runtime.place):
+            _cut_over(runtime, move, progress, locks)
     progress.begin(MoveDataPhase.FINISH)
     with locks.yielding() as heed:
         _finish(replace(runtime, heed=heed))

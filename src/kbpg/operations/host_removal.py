@@ -15,11 +15,12 @@ from dataclasses import dataclass, replace
 from kbpg.cluster.consensus_members import read_consensus, request_member_removal
 from kbpg.cluster.disruption import require_remaining_nodes_connect
 from kbpg.cluster.patroni_change import patch_dynamic_config, wake_patroni
+from kbpg.cluster.replica_drain import draining_replica
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.switchover import switchover
 from kbpg.common.errors import KbpgError, NotConverged, Refused
 from kbpg.engine.context import Context
-from kbpg.engine.model import Impact, Runtime
+from kbpg.engine.model import Impact, Interruption, Runtime
 from kbpg.inventory.cdc import member_slot_name
 from kbpg.inventory.hosts import DbHost, Host, ProxyHost
 from kbpg.inventory.model import Inventory
@@ -37,6 +38,7 @@ from kbpg.services.sql_facts import RowsFact
 from kbpg.services.virtual_ip import AddressesFact
 from kbpg.steps.consensus import member_directories
 from kbpg.steps.resources.etcd import discard_member
+from kbpg.steps.s04_pgbouncer import stop_after_transactions
 
 SLOT_MARGIN = 40.0
 """Seconds, on top of `ttl`, for Patroni to drop a slot. That of a dead host stays active for wal_sender_timeout."""
@@ -231,6 +233,14 @@ class Removal:
             lines.append("warning: its backups stay on its disk, but kbpg restore no longer finds them")
         return lines
 
+    @property
+    def interruption(self) -> Interruption:
+        proxies = Interruption.of_proxies(each.name for each in self.hosts if self._stops_proxy(each))
+        return replace(proxies, primary=any(self.impact(each) is Impact.SWITCHOVER for each in self.hosts))
+
+    def _stops_proxy(self, host: HostToRemove) -> bool:
+        return "proxy" in host.unlisted.roles and not host.unlisted.moved and host.name in self._runtime.hosts
+
     # --- Execution ---
 
     def run(self) -> None:
@@ -247,6 +257,10 @@ class Removal:
         for host in sorted(alive, key=lambda each: each.name in self._member_leaders(), reverse=True):
             self._remove_node(host)
         for host in self.hosts:
+            if self._stops_proxy(host):
+                stop_after_transactions(
+                    self._runtime.for_place(host.name), Interruption.of_proxies([host.name])
+                )
             self._uninstall(host)
         if nodes:
             self._drop_slots()
@@ -280,7 +294,8 @@ class Removal:
         if reachable and needed:
             store_operations(runtime).keep_quorum_without(host.name, address)
         if reachable:
-            stop_patroni_container(runtime, reachable, check=False)
+            with draining_replica(runtime, reachable):
+                stop_patroni_container(runtime, reachable, check=False)
             runtime.hosts[reachable].run(["docker", "rm", "--force", "--volumes", PATRONI])
             with suppress(KbpgError):  # commits may be waiting for that node
                 wake_patroni(runtime.context, runtime.hosts[self.primary])

@@ -17,7 +17,7 @@ from functools import cached_property
 from kbpg.cluster.records.image_updates import UPDATE_PREFIX
 from kbpg.cluster.records.keeper import Records
 from kbpg.cluster.subtransactions import ReplicaAwaitsTransaction
-from kbpg.common.errors import CommandTimeout, KbpgError, Refused
+from kbpg.common.errors import CommandTimeout, KbpgError, LongTransactions, Refused
 from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.engine.compare import ProgressListener
 from kbpg.engine.context import Context
@@ -222,6 +222,10 @@ class _Updater:
                 self._rollout.apply(updated)
             except ReplicaAwaitsTransaction:
                 raise  # no fault of the image; the next update treats this one as interrupted
+            except LongTransactions as error:
+                if self._rollout.has_other_containers(self._current):
+                    self._roll_back()
+                return self.result(Outcome.POSTPONED, error)
             except KbpgError as error:
                 return self._recover_from(error)
             self._progress.begin(ImageUpdatePhase.RECORD)

@@ -34,9 +34,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
+from kbpg.cluster.client_pause import pause_logins
 from kbpg.cluster.combined_sites import await_source_position, combine_sites
 from kbpg.cluster.patroni_change import wake_patroni
-from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions, pause_clients
+from kbpg.cluster.pooler_pause import proxies_with_running_pgbouncer
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.workflow import UnfinishedWork
 from kbpg.common.errors import CredentialsError, HostError, KbpgError, LockHeld, NotConverged
@@ -108,7 +109,7 @@ class RotatingSite:
             raise RotationStepFailed(report)
 
 
-def rotate(sites: Sequence[RotatingSite], names: Collection[str], pause_options: PauseOptions) -> list[str]:
+def rotate(sites: Sequence[RotatingSite], names: Collection[str]) -> list[str]:
     """Put the new passwords of `names` into effect and verify them. Return lines on the verification and the impact.
 
     `sites` has the source first. `names` is one of `rotation.split_into_batches`. Work done by an interrupted
@@ -134,7 +135,7 @@ def rotate(sites: Sequence[RotatingSite], names: Collection[str], pause_options:
         for each in reversed(sites):
             write = partial(_write_patroni_files, each)
             paused = _all_proxies(sites)
-            cost += store_operations(each.runtime).change_password(write, pause_options, paused)
+            cost += store_operations(each.runtime).change_password(write, paused)
         # This is all that etcd needs. With Raft it records the files that an interrupted run did not record
         write_db_host_passwords()
     if DB_HOST_PASSWORD_KEYS & set(names):
@@ -144,7 +145,7 @@ def rotate(sites: Sequence[RotatingSite], names: Collection[str], pause_options:
     await_source_position(source.runtime, [each.runtime for each in standbys])
     if POOLER_PASSWORD_KEY in names:
         run(PasswordRotationPhase.PGBOUNCER_FILES, steps.POOLER_FILE_STEP)
-        _switch_pgbouncer_password(sites, pause_options)
+        _switch_pgbouncer_password(sites)
         for each in sites:
             each.run(steps.POOLER_PROBE_STEP)
     _switch_application_passwords(sites, names)
@@ -171,9 +172,9 @@ def _in_replication_order(sites: Sequence[RotatingSite]) -> Iterator[RotatingSit
         yield each
 
 
-def _write_patroni_files(site: RotatingSite, host: str) -> None:
+def _write_patroni_files(site: RotatingSite, host: str, *, previous: bool = False) -> None:
     """Write Patroni's files on a host without reloading them. Clients may be paused meanwhile."""
-    site.run(steps.patroni_files_step(host), watched=False)
+    site.run(steps.patroni_files_step(host, previous=previous), watched=False)
 
 
 def _wake_all_patronis(runtime: Runtime) -> None:
@@ -183,7 +184,7 @@ def _wake_all_patronis(runtime: Runtime) -> None:
             wake_patroni(runtime.context, runtime.hosts[name])
 
 
-def _switch_pgbouncer_password(sites: Sequence[RotatingSite], pause_options: PauseOptions) -> None:
+def _switch_pgbouncer_password(sites: Sequence[RotatingSite]) -> None:
     """Alter PgBouncer's role and reload all PgBouncers while clients are paused.
 
     If an interrupted rotation has already altered the role, pausing would only prolong the login failures.
@@ -193,7 +194,7 @@ def _switch_pgbouncer_password(sites: Sequence[RotatingSite], pause_options: Pau
         for each in _in_replication_order(sites):
             each.run(steps.POOLER_PASSWORD_STEP)
         return
-    with _pause_all_clients(sites, "PgBouncer password rotation", pause_options):
+    with _pause_all_clients(sites, "PgBouncer password rotation", lenient=False):
         Progress(source.report).begin(PasswordRotationPhase.PGBOUNCER_ROLE)
         for each in _in_replication_order(sites):
             each.run(steps.POOLER_PASSWORD_STEP, watched=False)
@@ -205,15 +206,9 @@ def _switch_application_passwords(sites: Sequence[RotatingSite], names: Collecti
     keys = application_password_keys(names)
     progress = Progress(source.runtime.report)
     with ExitStack() as stack:
-        paused = False
-        if _needs_pause(sites, keys):
-            try:
-                stack.enter_context(_pause_all_clients(sites, "password rotation", LENIENT_PAUSE))
-                paused = True
-            except NotConverged:
-                source.runtime.report(
-                    "open transactions did not finish, so clients that wait for a pool may be disconnected"
-                )
+        paused = _needs_pause(sites, keys)
+        if paused:
+            stack.enter_context(_pause_all_clients(sites, "password rotation", lenient=True))
         if keys:
             progress.begin(PasswordRotationPhase.APPLICATIONS)
             source.run(steps.APPLICATIONS_STEP, watched=not paused)
@@ -237,12 +232,9 @@ def _needs_pause(sites: Sequence[RotatingSite], keys: Collection[str]) -> bool:
 
 
 @contextmanager
-def _pause_all_clients(
-    sites: Sequence[RotatingSite], doing: str, pause_options: PauseOptions
-) -> Iterator[None]:
-    with pause_clients(
-        _all_proxies(sites), find_primary(sites[0].runtime), doing, pause_options, stays=True
-    ) as clients:
+def _pause_all_clients(sites: Sequence[RotatingSite], doing: str, *, lenient: bool) -> Iterator[None]:
+    runtime = _all_proxies(sites)
+    with pause_logins(runtime, proxies_with_running_pgbouncer(runtime), doing, lenient=lenient) as clients:
         yield
     if problems := [f"{name}: {text}" for name, text in clients.problems.items()]:
         raise NotConverged("some PgBouncer clients may still be paused", detail=problems, hint="kbpg status")

@@ -19,6 +19,8 @@ member is missing, so a failed primary is not replaced until it comes back.
 If Patroni has a single named synchronous standby (before 4.0), that is C in step 2. It cannot take over, and B takes
 a few seconds longer.
 
+If a long transaction prevents step 2, A returns to the old password, so that failover works until the next attempt.
+
 Progress is read from the members themselves, so the same call finishes an interrupted rotation.
 """
 
@@ -28,11 +30,13 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from threading import Event
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from kbpg.cluster import consensus_members
+from kbpg.cluster.client_pause import PauseOptions, pause_clients
 from kbpg.cluster.node_progress import poll_while_advancing
-from kbpg.cluster.pooler_pause import PauseOptions, PoolerPause, pause_clients
+from kbpg.cluster.pooler_pause import PoolerPause
+from kbpg.cluster.replica_drain import draining_replica
 from kbpg.cluster.restart import REJOIN_TIMEOUT, await_rewind
 from kbpg.cluster.shutdown import PauseDeadline, checkpoint, try_checkpoint
 from kbpg.cluster.switchover import (
@@ -41,7 +45,7 @@ from kbpg.cluster.switchover import (
     resume_when_writable,
     wake_patroni_while_paused,
 )
-from kbpg.common.errors import HostError, NotConverged, Refused
+from kbpg.common.errors import HostError, LongTransactions, NotConverged, Refused
 from kbpg.common.local import detached_script
 from kbpg.common.parallel import parallel_map
 from kbpg.common.phases import Begins, Phase, Progress
@@ -191,9 +195,13 @@ docker restart -t 0 "$1"
 """
 _FREEZE_AND_STOP_SCRIPT = f'{FREEZE} && pg_ctl stop -D "$PGDATA" -m fast -s -t {PRIMARY_STOP_TIMEOUT}'
 
-WritePatroniFiles = Callable[[str], None]
-"""Writes Patroni's files on a host with the new password, without reloading them."""
 T = TypeVar("T")
+
+
+class WritePatroniFiles(Protocol):
+    """Writes Patroni's files on a host with the new password, or the `previous` one, without reloading them."""
+
+    def __call__(self, host: str, *, previous: bool = False) -> None: ...
 
 
 class RaftPasswordPhase(Phase):
@@ -227,9 +235,7 @@ def _describe_non_streaming_replicas(runtime: Runtime) -> list[str]:
     ]
 
 
-def rotate_raft_password(
-    runtime: Runtime, write: WritePatroniFiles, pause_options: PauseOptions, proxies: Runtime
-) -> list[str]:
+def rotate_raft_password(runtime: Runtime, write: WritePatroniFiles, proxies: Runtime) -> list[str]:
     """Move all members to the new password, and return lines that describe the impact.
 
     Raises `NotConverged` if the next member cannot be restarted, or `HostError`; resuming continues from there.
@@ -238,7 +244,7 @@ def rotate_raft_password(
     if context.scope.lost.intersection(context.topology.voters):
         lines = _restart_remaining_voters(runtime, write)
     else:
-        lines = _restart_voters_in_turn(runtime, write, pause_options, proxies)
+        lines = _restart_voters_in_turn(runtime, write, proxies)
     # A client cannot be asked which password it has
     for name in (each for each in context.topology.replica_only if each in context.scope):
         await_rewind(runtime, name)
@@ -261,9 +267,7 @@ def _restart_remaining_voters(runtime: Runtime, write: WritePatroniFiles) -> lis
     return [f"{name} was restarted" for name in outdated]
 
 
-def _restart_voters_in_turn(
-    runtime: Runtime, write: WritePatroniFiles, pause_options: PauseOptions, proxies: Runtime
-) -> list[str]:
+def _restart_voters_in_turn(runtime: Runtime, write: WritePatroniFiles, proxies: Runtime) -> list[str]:
     began = time.monotonic()
     lines = list[str]()
     while (seen := _await_member_responses(runtime)).old:
@@ -279,9 +283,15 @@ def _restart_voters_in_turn(
             _restart_standby_leader_with_new_password(runtime, seen, leader, write)
             lines.append(f"{host} was restarted")
         elif host == leader:
-            lines.append(
-                _restart_primary_with_new_password(runtime, seen, leader, write, pause_options, proxies)
-            )
+            try:
+                lines.append(_restart_primary_with_new_password(runtime, seen, leader, write, proxies))
+            except LongTransactions as error:
+                _return_to_old_password(runtime, seen, write)
+                error.detail = (
+                    *error.detail,
+                    "all members have the old Raft password again, so failover works",
+                )
+                raise
         else:
             _restart_replica_with_new_password(runtime, seen, host, leader, write)
             lines.append(f"{host} was restarted")
@@ -300,9 +310,27 @@ def _restart_voters_in_turn(
 
 
 def _restart_with_new_password(runtime: Runtime, host: str, write: WritePatroniFiles) -> None:
-    write(host)
-    Progress(runtime.report).begin(RaftPasswordPhase.RESTART_REPLICA, host=host)
-    restart_patroni_container(runtime, host)
+    with draining_replica(runtime, host):
+        write(host)
+        Progress(runtime.report).begin(RaftPasswordPhase.RESTART_REPLICA, host=host)
+        restart_patroni_container(runtime, host)
+
+
+def _return_to_old_password(runtime: Runtime, seen: RaftPasswordState, write: WritePatroniFiles) -> None:
+    """The primary still has the old password and its majority, which could not survive the loss of a member."""
+    for host in seen.new:
+        _await_safe_to_restart(runtime, seen, host)
+        runtime.report(f"restarting {host} with the old password")
+        with draining_replica(runtime, host):
+            write(host, previous=True)
+            restart_patroni_container(runtime, host)
+        _await_streaming(runtime, [host], REJOIN_TIMEOUT, host)
+
+    def has_all_members() -> bool:
+        members = read_raft_password_state(runtime).old
+        return len(members) == seen.member_count and all(each.has_quorum for each in members.values())
+
+    _await_condition(runtime, "all Raft members to reconnect", REJOIN_TIMEOUT, has_all_members)
 
 
 def _require_unpaused(runtime: Runtime) -> None:
@@ -427,7 +455,6 @@ def _restart_primary_with_new_password(
     seen: RaftPasswordState,
     leader: str,
     write: WritePatroniFiles,
-    pause_options: PauseOptions,
     proxies: Runtime,
 ) -> str:
     """Move the primary, and with it the majority, to the new side while clients are paused. Return a summary."""
@@ -435,7 +462,8 @@ def _restart_primary_with_new_password(
     shutdown_seconds = min(checkpoint(runtime, leader), PRIMARY_STOP_TIMEOUT)
     _require_majority(runtime, f"the primary {leader}", why_not_restart_primary)
     progress = Progress(runtime.report)
-    with pause_clients(proxies, leader, "Raft password rotation", pause_options, stays=True) as clients:
+    doing = "Raft password rotation"
+    with pause_clients(proxies, leader, doing, PauseOptions(), stays=True, replicas=seen.new) as clients:
         write(leader)
         progress.begin(RaftPasswordPhase.RESTART_PRIMARY, host=leader)
         with PauseDeadline(proxies, leader, clients, shutdown_seconds) as deadline:

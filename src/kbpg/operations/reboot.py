@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 
+from kbpg.cluster.client_pause import pause_proxy_clients
 from kbpg.cluster.disruption import require_proxy_returns
 from kbpg.cluster.pooler_route import await_local_routes
+from kbpg.cluster.replica_drain import draining_replica
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.shutdown import WAIT_FACTOR, try_checkpoint
 from kbpg.common.errors import HostError, KbpgError, NotConverged, Refused
@@ -17,13 +19,14 @@ from kbpg.common.meter import StallTimer
 from kbpg.common.wait import Poll
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.lock import HostLocks
-from kbpg.engine.model import Impact, Runtime
+from kbpg.engine.model import POLL_INTERVAL, Impact, Interruption, Runtime
 from kbpg.engine.transport.host import Output
 from kbpg.engine.transport.reconnecting import ReconnectingHosts
 from kbpg.operations import package_setup
 from kbpg.operations.patroni_pause import find_pause_mismatches
 from kbpg.services.layout import PGBOUNCER
 from kbpg.services.machine import read_system_info
+from kbpg.services.state_file import PAUSE_STATE
 from kbpg.steps import s03_haproxy, s04_pgbouncer
 from kbpg.steps.resources import system
 from kbpg.steps.resources.rolling import OneNodeAtATime
@@ -32,6 +35,8 @@ BOOT_TIMEOUT = 900.0
 """Seconds until SSH and Docker respond again, after the last checkpoint; a server's firmware takes minutes."""
 BOOT_STALL_TIMEOUT = 120.0
 """The last part of `BOOT_TIMEOUT`, which starts again whenever systemd has fewer jobs left."""
+SHUTDOWN_TIMEOUT = 10.0
+"""Seconds for a reboot to close the SSH connection."""
 MARKER = "/run/kbpg-rebooting"
 """/run is empty after a boot."""
 _REBOOT = """
@@ -89,12 +94,32 @@ def reboot(
             package_setup.install_upgrades(runtime)
         shutdown_seconds = _shorten_shutdown(runtime) if name in context.db_names else 0.0
     heed_stop()
-    runtime.report(f"{name}: rebooting")
-    runtime.host.run(["sh", "-c", _REBOOT, "reboot", MARKER])
+    _reboot_after_transactions(runtime)
     with locks.yielding(rebooting=[name]) as heed_locks:
         returned = _await_return(runtime, links, shutdown_seconds + BOOT_TIMEOUT, [heed_stop, heed_locks])
     if name in context.proxy_names:
+        PAUSE_STATE.remove(context, returned.host)  # the guard has stopped with the host
         _reconnect_pgbouncer_to_local_haproxy(returned)
+
+
+def interruption_by_reboots(runtime: Runtime, names: Collection[str]) -> Interruption:
+    proxies = Interruption.of_proxies(filter(runtime.context.inventory.is_proxy, names))
+    return replace(proxies, primary=find_primary(runtime) in names)
+
+
+def _reboot_after_transactions(runtime: Runtime) -> None:
+    """Keep new work away from the host until it is down."""
+    name = runtime.place
+    with ExitStack() as stack:
+        if name in runtime.context.db_names:
+            stack.enter_context(draining_replica(runtime, name))
+        if runtime.context.inventory.is_proxy(name) or not runtime.context.inventory.has_failover:
+            interruption = interruption_by_reboots(runtime, [name])
+            stack.enter_context(pause_proxy_clients(runtime, interruption, "a reboot"))
+        clients = "; its clients must reconnect" if runtime.context.inventory.is_proxy(name) else ""
+        runtime.report(f"{name}: rebooting{clients}")
+        runtime.host.run(["sh", "-c", _REBOOT, "reboot", MARKER])
+        Poll(SHUTDOWN_TIMEOUT, POLL_INTERVAL).until(runtime.host.connection_error)
 
 
 def _await_return(
@@ -137,7 +162,8 @@ def _shorten_shutdown(runtime: Runtime) -> float:
 def _reconnect_pgbouncer_to_local_haproxy(runtime: Runtime) -> None:
     """Restart a PgBouncer that has started before its HAProxy, if it stays with the proxy that reboots next."""
     if await_local_routes(runtime, [runtime.place]):
-        runtime.host.run(["docker", "restart", PGBOUNCER], timeout=s04_pgbouncer.STOP_TIMEOUT + 60)
+        s04_pgbouncer.stop_after_transactions(runtime, Interruption(pgbouncers=frozenset({runtime.place})))
+        runtime.host.run(["docker", "start", PGBOUNCER])
         _await_proxies(runtime)
 
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
-from kbpg.cluster.pooler_pause import LENIENT_PAUSE
+from kbpg.cluster.client_pause import LENIENT_PAUSE
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import restart_postgresql
-from kbpg.common.errors import Refused
-from kbpg.engine.model import Impact, Runtime, StartFailed
+from kbpg.cluster.session_rule import require_short_transactions
+from kbpg.common.errors import KbpgError, Refused
+from kbpg.engine.model import STOPS_PRIMARY, Impact, Runtime, StartFailed
 from kbpg.services.patroni import NodeFact
 from kbpg.steps.resources.patroni import PrimarySettings
 from kbpg.steps.resources.rolling import RestartOrder
@@ -61,6 +62,8 @@ def restart_nodes(
     in_place = PrimarySettings(runtime.context).pending_limit_changes(facts).shrinks
     if primary in chosen and runtime.context.inventory.has_failover and not in_place:
         before_switchover(runtime)
+    if primary in chosen:
+        require_short_transactions(runtime, STOPS_PRIMARY, without)
     done = RestartResult()
     for (place,) in rollout.plan_batches(dict.fromkeys(chosen, Impact.RESTART), facts):
         there = runtime.for_place(place)
@@ -74,8 +77,19 @@ def restart_nodes(
         except StartFailed as error:
             rollout.recover(there, error)
             raise
+        except KbpgError as error:
+            if done.hosts:
+                rest = ",".join(name for name in chosen if name not in done.hosts)
+                error.detail = (*error.detail, _describe_progress(done.hosts, rest))
+            raise
     done.problems |= rollout.problems
     return done
+
+
+def _describe_progress(restarted: Sequence[str], rest: str) -> str:
+    return f"restarted: {', '.join(restarted)}" + (
+        f"; to leave those alone, use --host {rest}" if rest else ""
+    )
 
 
 def _has_pending_restart(runtime: Runtime, node: NodeFact) -> bool:

@@ -12,9 +12,10 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from kbpg.cluster.combined_sites import await_source_position
-from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.cluster.records.keeper import Records
+from kbpg.cluster.session_rule import require_short_transactions
 from kbpg.common.errors import CredentialsError, KbpgError, NotConverged, Refused, UsageError
+from kbpg.common.local import format_kbpg_command
 from kbpg.common.phases import Progress
 from kbpg.common.secret import Secret
 from kbpg.credentials import file, rotation
@@ -25,6 +26,7 @@ from kbpg.engine.compare import ProgressListener, Report
 from kbpg.engine.context import Context
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import CONTROLLER, Runtime, Step
+from kbpg.engine.options import CUT_TRANSACTIONS_FLAG
 from kbpg.engine.run import Run
 from kbpg.engine.transport.host import Writer
 from kbpg.operations import password_rotation
@@ -91,7 +93,6 @@ class RotationSeries:
         found: ParsedCredentialsFile,
         sessions: Sequence[SiteSession],
         operator: Operator,
-        pause_options: PauseOptions,
     ) -> None:
         self.current_file = found
         self.resumed = False
@@ -99,7 +100,6 @@ class RotationSeries:
         self.verified: list[str] = []
         self._sessions = sessions
         self._operator = operator
-        self._pause_options = pause_options
         self._credentials = sessions[0].context.credentials
         self._progress = Progress(partial(operator.listener.report_progress, CONTROLLER))
 
@@ -114,6 +114,7 @@ class RotationSeries:
         if ROTATED_SEPARATELY in remaining:
             for runtime in self._create_runtimes():
                 self._require_no_obstacles(raft_rotation_blockers(runtime))
+                require_short_transactions(runtime, store_operations(runtime).password_change_interruption)
         for batch in rotation.split_into_batches(remaining):
             self._require_healthy_cluster()
             new = self._write_new_file(batch)
@@ -187,7 +188,7 @@ class RotationSeries:
             ]
             names = rotation.changed_variables(self.current_file, new)
             try:
-                verified = password_rotation.rotate(sites, names, self._pause_options)
+                verified = password_rotation.rotate(sites, names)
             except KbpgError as error:
                 error.detail = (*error.detail, BOTH_FILES_KEPT)
                 raise
@@ -212,7 +213,13 @@ class RotationSeries:
                 session.records.record_rotation(self._context(session))
 
     def _context(self, session: SiteSession) -> Context:
-        return replace(session.context, credentials=self._credentials)
+        context = replace(session.context, credentials=self._credentials)
+        if self._credentials.previous is None:
+            return context
+        resume = format_kbpg_command(
+            context.inventory.path, "credentials", "resume-rotation", CUT_TRANSACTIONS_FLAG
+        )
+        return replace(context, transactions=replace(context.transactions, cut_command=resume))
 
     def _create_runtime(self, session: SiteSession) -> Runtime:
         report = self._operator.listener.report_progress

@@ -55,11 +55,12 @@ class Backend(NamedTuple):
         return f"pid {self.pid} ({self.role} in {self.database}{application}; {self.state}{age})"
 
 
-def terminate_statement(session: Backend) -> str:
+def terminate_statement(session: Backend, *, wait: bool = True) -> str:
     """It has no effect once the transaction has ended: a pooled session then serves another client."""
     since = sql_literal(session.since).strip()
     same = f"pid = {session.pid} and coalesce(xact_start, backend_start) = {since}"
-    return f"select pg_terminate_backend(pid, 5000) from pg_stat_activity where {same}"  # noqa: S608
+    milliseconds = 5000 if wait else 0
+    return f"select pg_terminate_backend(pid, {milliseconds}) from pg_stat_activity where {same}"  # noqa: S608
 
 
 def terminate_idle_statement(sessions: Sequence[Backend]) -> str:

@@ -3,11 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 
+from kbpg.cluster.client_pause import pause_proxy_clients
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.engine.model import CLUSTER, CONTROLLER, Change, Impact, Placed, Runtime, Stage, State, on_each
+from kbpg.engine.model import (
+    CLUSTER,
+    CONTROLLER,
+    Change,
+    Impact,
+    Interruption,
+    Placed,
+    Runtime,
+    Stage,
+    State,
+    on_each,
+)
 from kbpg.inventory.hosts import Host
 from kbpg.services.docker import KEEPALIVED_CONTAINER, is_container_running, signal_container_command
 from kbpg.services.files import combined_digest
@@ -117,8 +130,28 @@ def _resources(context: Context, host: Host, address: str) -> _ProxyResources:
     loaded = LoadedConfiguration(config, KEEPALIVED_CONTAINER, _reload, [file])
     return _ProxyResources(
         configuration=[Placed(host.name, each) for each in (Directory(directory), script, file, loaded)],
-        container=Placed(host.name, Container(spec, KEEPALIVED_CONTAINER, config)),
+        container=Placed(host.name, KeepalivedContainer(spec, config, address)),
     )
+
+
+class KeepalivedContainer(Container):
+    """Replacing it moves the address to another proxy, so the transactions of the address's clients finish first."""
+
+    def __init__(self, spec: ContainerSpec, config: ContainerConfiguration, address: str) -> None:
+        super().__init__(spec, KEEPALIVED_CONTAINER, config)
+        self._address = address
+        self.facts = (*self.facts, AddressesFact())
+
+    def interruption(self, change: Change, facts: Facts) -> Interruption:
+        has_address = self._address in (facts.get_or_none(AddressesFact()) or ())
+        moves_address = has_address and self.impact(change, facts) >= Impact.RESTART
+        return Interruption.of_proxies([facts.here] if moves_address else [])
+
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        interruption = self.interruption(change, runtime.facts)
+        doing = "a restart of keepalived"
+        with pause_proxy_clients(runtime, interruption, doing) if interruption else nullcontext():
+            super().fix(runtime, change)
 
 
 def _reload(runtime: Runtime) -> None:

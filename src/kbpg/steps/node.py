@@ -15,6 +15,7 @@ from functools import partial
 
 from kbpg.cluster.node_progress import poll_while_advancing
 from kbpg.cluster.patroni_change import PatroniUnauthorized, request_patroni_change
+from kbpg.cluster.replica_drain import draining_replica
 from kbpg.cluster.restart import restart_primary_in_place
 from kbpg.common.errors import CredentialsError, HostError
 from kbpg.common.wait import Poll
@@ -276,7 +277,8 @@ class NodeContainer(Container):
             runtime.context.inventory.has_failover
             or self.impact(change, runtime.facts) is not Impact.SWITCHOVER
         ):
-            super().fix(runtime, change)
+            with draining_replica(runtime, runtime.place):
+                super().fix(runtime, change)
         else:
             restart_primary_in_place(runtime, partial(super().fix, runtime, change))
 

@@ -53,10 +53,12 @@ def db_host_password_stages(
     ]
 
 
-def patroni_files_step(host: str) -> Step:
-    """Return the step that writes Patroni's files on one db host, without a reload."""
+def patroni_files_step(host: str, *, previous: bool = False) -> Step:
+    """Return the step that writes Patroni's files on one db host, without a reload; with `previous`, the old ones."""
 
     def stages(context: Context) -> Sequence[Stage]:
+        if previous and context.credentials.previous:
+            context = replace(context, credentials=context.credentials.previous)
         files = patroni_file_resources(context, context.inventory.host(host))
         return (Stage("files", tuple(Placed(host, file) for file in files)),)
 

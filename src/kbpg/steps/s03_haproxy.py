@@ -8,13 +8,23 @@ from collections.abc import Sequence
 from functools import partial
 
 from kbpg.cluster import pooler_reconnect
-from kbpg.cluster.pooler_pause import PoolerPause
+from kbpg.cluster.client_pause import pause_proxy_clients
 from kbpg.cluster.pooler_route import await_local_routes
 from kbpg.common.errors import HostError, LockLost
 from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CONTROLLER, Change, Impact, Placed, Runtime, Stage, StartFailed, State
+from kbpg.engine.model import (
+    CONTROLLER,
+    Change,
+    Impact,
+    Interruption,
+    Placed,
+    Runtime,
+    Stage,
+    StartFailed,
+    State,
+)
 from kbpg.engine.transport.trust import OLD_SUFFIX
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.rules.proxy_limits import haproxy_memory_limit
@@ -146,17 +156,17 @@ class HaproxyContainer(Container):
     Otherwise their clients would get errors.
     """
 
+    def interruption(self, change: Change, facts: Facts) -> Interruption:
+        is_running = self.impact(change, facts) >= Impact.RESTART
+        return Interruption(haproxies=frozenset({facts.here})) if is_running else Interruption()
+
     def fix(self, runtime: Runtime, change: Change) -> None:
-        facts = runtime.facts
-        if self.impact(change, facts) < Impact.RESTART or not is_container_running(
-            facts.get_or_none(PROXY_CONTAINERS), PGBOUNCER
-        ):
+        if not (interruption := self.interruption(change, runtime.facts)):
             super().fix(runtime, change)
             return
         others = [name for name in runtime.context.proxy_names if name != runtime.place]
-        dependents = [runtime.place, *await_local_routes(runtime, others)]
-        with PoolerPause(runtime, dependents, "a restart of HAProxy", lenient=True) as clients:
-            clients.pause()
+        dependents = await_local_routes(runtime, others)
+        with pause_proxy_clients(runtime, interruption, "a restart of HAProxy", dependents):
             super().fix(runtime, change)
             runtime.wait_for(HEALTH_CHECKS_DONE, runtime.place, PAUSED_CHECK_TIMEOUT)
 

@@ -8,12 +8,24 @@ from dataclasses import dataclass
 from functools import partial
 
 from kbpg.cluster import pooler_reconnect
-from kbpg.cluster.pooler_pause import PoolerPause
+from kbpg.cluster.client_pause import pause_logins, pause_proxy_clients
 from kbpg.common.errors import HostError
 from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
-from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Runtime, Stage, StartFailed, State, on_each
+from kbpg.engine.model import (
+    CLUSTER,
+    CONTROLLER,
+    Change,
+    Impact,
+    Interruption,
+    Placed,
+    Runtime,
+    Stage,
+    StartFailed,
+    State,
+    on_each,
+)
 from kbpg.engine.transport.sql import PING
 from kbpg.engine.transport.trust import BUNDLE
 from kbpg.inventory import access_rules
@@ -58,8 +70,6 @@ QUERY_DEADLINE = 30.0
 """Seconds for a newly started PgBouncer to serve a query."""
 RELOAD_DEADLINE = 5.0
 """Seconds for a reload; it takes milliseconds."""
-PAUSE_ATTEMPTS = 3
-"""How often to try pausing the clients if open transactions do not finish."""
 CERTIFICATE_SETTING = "server_tls_cert_file"
 STOP_TIMEOUT = 30
 """Seconds for transactions to finish after SIGINT."""
@@ -113,12 +123,32 @@ def _pgbouncer_resources(context: Context, host: Host, adopting: bool) -> list[P
     # The verifiers of other roles are tracked separately: see `userlist_stage`
     config = directory.configuration(ini, fallback.encode(), render_auth_user_line(context))
     spec = _container_spec(context, host)
-    container = Container(spec, PROXY_CONTAINERS, config)
+    container = PgBouncerContainer(spec, PROXY_CONTAINERS, config)
     limit = MemoryLimit(spec, PROXY_CONTAINERS)
     loaded = LoadedConfiguration(config, PROXY_CONTAINERS, partial(_reload_pgbouncer, context), files)
     return [
         Placed(host.name, r) for r in (*files, container, limit, loaded, NoLeftoverPgBouncerPause(context))
     ]
+
+
+class PgBouncerContainer(Container):
+    """Its clients must reconnect when it is replaced, but their open transactions finish first."""
+
+    def interruption(self, change: Change, facts: Facts) -> Interruption:
+        is_running = self.impact(change, facts) >= Impact.RESTART
+        return Interruption(pgbouncers=frozenset({facts.here})) if is_running else Interruption()
+
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        if interruption := self.interruption(change, runtime.facts):
+            stop_after_transactions(runtime, interruption)
+        super().fix(runtime, change)
+
+
+def stop_after_transactions(runtime: Runtime, interruption: Interruption) -> None:
+    """The pause ends before the next start, because a guard's signal would kill a PgBouncer that is starting."""
+    with pause_proxy_clients(runtime, interruption, "a shutdown of PgBouncer"):
+        runtime.report("stopping PgBouncer: its clients must reconnect")
+        runtime.host.run(["docker", "stop", PGBOUNCER], timeout=STOP_TIMEOUT + 60, check=False)
 
 
 def _scripts(inventory: Inventory) -> list[StartupScript]:
@@ -280,13 +310,8 @@ def _reload_pgbouncer(context: Context, runtime: Runtime) -> None:
 
 
 def reload_while_paused(runtime: Runtime, reload: Callable[[], None]) -> None:
-    for _ in range(PAUSE_ATTEMPTS):
-        with PoolerPause(runtime, [runtime.place], "a change of tls", lenient=True) as clients:
-            if clients.pause():
-                reload()
-                return
-    runtime.report("open transactions did not finish, so some clients may see an error")
-    reload()
+    with pause_logins(runtime, [runtime.place], "a change of tls"):
+        reload()
 
 
 def _reload_and_wait_for_sslmode(context: Context, runtime: Runtime) -> None:

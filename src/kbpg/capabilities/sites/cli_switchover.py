@@ -15,9 +15,7 @@ from kbpg.capabilities.sites.state import site_name
 from kbpg.capabilities.sites.switchover import switch_sites
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
-from kbpg.cli.operating.operate import CutTransactionsOption
 from kbpg.cli.session_setup import confirm_switchover
-from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.common.errors import Exit, Refused, UsageError
 from kbpg.credentials.model import SERVICE_SECRETS
 from kbpg.engine.needs import ANY_SITE, Access, Effect, Needs, Situation
@@ -36,7 +34,6 @@ SWITCHOVER_NEEDS = Needs(
 def switchover(
     ctx: typer.Context,
     to: Annotated[str, typer.Option("--to", metavar="SITE", help="The site that is to accept writes.")],
-    cut_transactions: CutTransactionsOption = False,
     lose_slots: Annotated[
         bool,
         typer.Option(
@@ -61,7 +58,7 @@ def switchover(
             slots = intact_slot_names(old.runtime)
             _confirm_slot_loss(options, console, slots, allowed=lose_slots)
             confirm_switchover(options, console, old.runtime)
-        done = switch_sites(old, new, PauseOptions(cut=cut_transactions))
+        done = switch_sites(old, new)
         lines = [
             Line(
                 f"site {to} is {'now' if done.changed else 'already'} the source, with primary {done.leader}; "

@@ -13,17 +13,19 @@ from kbpg.cluster.assessment.problem import Blocks
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import assess
 from kbpg.cluster.cache_warming import warm_caches
+from kbpg.cluster.client_pause import PauseOptions, pause_clients
 from kbpg.cluster.combined_sites import combine_sites
 from kbpg.cluster.disruption import require_node_returns
 from kbpg.cluster.patroni_change import request_patroni_change, require_movable_lock
-from kbpg.cluster.pooler_pause import PauseOptions, pause_clients, pause_time_limit
+from kbpg.cluster.pooler_pause import pause_time_limit
 from kbpg.cluster.replicas import SERVERS, describe_missing_in_haproxy
 from kbpg.cluster.rewinds import await_rewinds
+from kbpg.cluster.session_rule import require_short_transactions
 from kbpg.cluster.shutdown import PauseDeadline, prepare_shutdown, require_not_stalled
 from kbpg.cluster.switchover import await_first_promoted, resume_when_writable
 from kbpg.common.errors import KbpgError, NotConverged, Refused
 from kbpg.common.phases import Begins, Phase, Progress
-from kbpg.engine.model import Runtime
+from kbpg.engine.model import STOPS_PRIMARY, Runtime
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import IMPORT_STATE
 
@@ -62,7 +64,7 @@ class SiteSwitchover:
     problems: dict[str, str] = field(default_factory=dict)
 
 
-def switch_sites(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions) -> SiteSwitchover:
+def switch_sites(old: SiteCluster, new: SiteCluster) -> SiteSwitchover:
     """Repeating it after an interruption or a success is safe."""
     for each in (old, new):
         if each.read_state().fenced:
@@ -75,7 +77,7 @@ def switch_sites(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions
             _cancel_unless_promoted(former, successor, epoch)
     done = SiteSwitchover(new.name, old.name, changed=new.read_state().standby)
     if done.changed:
-        _switch(old, new, pause_options, done)
+        _switch(old, new, done)
     Progress(old.runtime.report).begin(SiteSwitchoverPhase.CONFIRM, old=old.name)
     done.leader = new.await_writable()
     old.await_leader("stream", lambda report: report.standby and report.streaming and not report.releasing)
@@ -83,10 +85,11 @@ def switch_sites(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions
     return done
 
 
-def _switch(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions, done: SiteSwitchover) -> None:
+def _switch(old: SiteCluster, new: SiteCluster, done: SiteSwitchover) -> None:
     both = combine_sites(old.runtime, new.runtime)
     primary = _require_ready(old, new, both)
     checked_at = time.monotonic()
+    require_short_transactions(both, STOPS_PRIMARY)
     standby_leader, _ = new.read()
     warm_caches(old.runtime, primary, [new.runtime.hosts[standby_leader]])
     epoch = next_epoch(old.read_state(), new.read_state())
@@ -96,11 +99,12 @@ def _switch(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions, don
     if time.monotonic() - checked_at > RECHECK_AFTER:
         primary = _require_ready(old, new, both)
     mark_slots_lost(new.runtime, new.read()[0])
+    doing = f"switchover to site {new.name}"
     try:
         new.record(expects=epoch)
         new.await_leader("expect the switchover", lambda report: report.expects == epoch, READY_TIMEOUT)
         with (
-            pause_clients(both, primary, f"switchover to site {new.name}", pause_options) as clients,
+            pause_clients(both, primary, doing, PauseOptions(), replicas=[standby_leader]) as clients,
             PauseDeadline(both, primary, clients, checkpoint_seconds) as deadline,
         ):
             progress.begin(SiteSwitchoverPhase.DEMOTE)

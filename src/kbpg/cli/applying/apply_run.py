@@ -14,6 +14,7 @@ from kbpg.cli.console import Console
 from kbpg.cli.output import StepPrinter
 from kbpg.cli.session import Session
 from kbpg.cli.session_setup import confirm_switchover
+from kbpg.cluster.session_rule import require_short_transactions
 from kbpg.common.errors import Exit
 from kbpg.common.secret import Secret
 from kbpg.engine.compare import Report, ResourceOutcome
@@ -70,6 +71,7 @@ class ApplyRun:
             self.preparation.stages_for(context) if self.preparation else None,
             adopting=self.request.adopting,
             before_switchover=partial(confirm_switchover, self.options, self.console),
+            before_interruption=require_short_transactions,
         )
 
     def execute(self, phases: Sequence[RunPhase]) -> Report:

@@ -10,11 +10,12 @@ from kbpg.cli.applying.apply_run import ApplyRun, RunPhase
 from kbpg.cli.output import StepPrinter
 from kbpg.cli.session import Session
 from kbpg.cli.session_setup import confirm_switchover, runtime_for_session
+from kbpg.cluster.session_rule import require_short_transactions
 from kbpg.common.errors import KbpgError, Refused
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore
-from kbpg.engine.model import CLUSTER, Impact, Status
+from kbpg.engine.model import CLUSTER, STOPS_PRIMARY, Impact, Status
 from kbpg.engine.run import Run
 from kbpg.operations.consensus_migration import PREPARATION, Migration
 from kbpg.services.consensus import consensus_store
@@ -56,6 +57,7 @@ def with_migration_phases(session: Session, apply_phases: Sequence[RunPhase]) ->
     if (record.leaving or record.store) != session.context.declared.consensus:
         phases += [
             change.require_whole_cluster,
+            _require_short_transactions,
             *apply_phases,
             change.prepare_new_store,
             change.migrate,
@@ -97,11 +99,16 @@ class _StoreChange:
         try:
             self._record = Migration(runtime, self._record, self._record.leaving or self._desired).run()
         except KbpgError as error:
+            error.detail = (*error.detail, "the migration is unfinished, and kbpg apply-all continues it")
             error.hint = error.hint or "kbpg diagnose"
             raise
         run.earlier_changes.append(outcome)
         context = with_store(self._context, self._record.store)
         run.session = replace(run.session, context=context, known=FactStore())
+
+
+def _require_short_transactions(run: ApplyRun) -> None:
+    require_short_transactions(runtime_for_session(run.session, run.console), STOPS_PRIMARY)
 
 
 def _start_new_report(run: ApplyRun) -> None:

@@ -11,6 +11,7 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.session import Session
 from kbpg.cli.session_setup import confirm_switchover, runtime_for_session
 from kbpg.cluster.records.applied import APPLIED_STATE, read_copies
+from kbpg.cluster.session_rule import require_short_transactions
 from kbpg.common.errors import Refused
 from kbpg.engine.compare import ResourceOutcome, unknown_lines
 from kbpg.engine.model import Impact, Runtime, Status
@@ -140,6 +141,7 @@ def remove_hosts(
             raise Refused("nothing was changed")
         if any(each.impact is Impact.SWITCHOVER for each in done):
             confirm_switchover(options, console, runtime)
+        require_short_transactions(runtime, removal.interruption)
         removal.run()
         if records:  # an outdated inventory may list only these hosts
             copies = read_copies(runtime.context, APPLIED_STATE.read_all(runtime))

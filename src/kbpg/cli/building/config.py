@@ -24,6 +24,7 @@ from kbpg.cli.session_setup import (
     open_command,
     open_session_with_spinner,
 )
+from kbpg.cluster.session_rule import require_short_transactions
 from kbpg.common.errors import Exit, NotConverged, Refused
 from kbpg.common.secret import Secret
 from kbpg.credentials.certificate_store import require_saved_to_disk
@@ -268,6 +269,7 @@ class _SettingsUpdate:
             self._require_no_obstacles(() if self.corrected else obstacles)
         if any(outcome.impact is Impact.SWITCHOVER for outcome in plan.outcomes):
             confirm_switchover(self.target.options, self._console, self.runtime)
+        require_short_transactions(self.runtime, plan.interruption)
 
     def apply(self, edit: Edit, *, written: bool) -> ApplyResult:
         self._applied = config.apply_with_rollback(
@@ -349,10 +351,11 @@ class _SettingsUpdate:
         self, edit: Edit, applied: ApplyResult, verified: VerificationResult, left: Sequence[ResourceOutcome]
     ) -> dict[str, Any]:
         back = applied.back
+        is_kept = not applied.report.has_failures or applied.report.long_transactions is not None
         return {
             "settings": {each.name: each.value for each in self._requested},
             "inventory": str(edit.path),
-            "written": edit.has_changes and not applied.report.has_failures,
+            "written": edit.has_changes and is_kept,
             "failed": applied.report.has_failures or bool(verified.problems),
             "brought_back": None if not applied.report.has_failures else bool(back and not back.has_failures),
             "outcomes": output.outcomes_to_json(
@@ -392,6 +395,13 @@ def format_state_after_failure(applied: ApplyResult, edited: Edit, apply_all: st
         return [
             Line(f"could not roll back {edited.path}: {applied.not_restored.message}", Style.BAD),
             Line(f"hint: check the file, then run {apply_all}", Style.HINT),
+        ]
+    if refusal := applied.report.long_transactions:
+        return [
+            Line(
+                f"{edited.path} has the new settings, but they are not in effect on every host yet", Style.BAD
+            ),
+            Line(f"hint: {refusal.hint}", Style.HINT),
         ]
     if applied.back is None:
         return [

@@ -24,7 +24,6 @@ from kbpg.cli.options import ROTATION_NEEDS_ALL_HOSTS, WithoutLostHostOption, co
 from kbpg.cli.output import StepPrinter, format_skipped_hosts
 from kbpg.cli.session import Session, UserInteraction, open_session, read_context
 from kbpg.cli.session_setup import open_session_with_spinner
-from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.common.errors import CredentialsError, Exit, KbpgError, Refused, UsageError
 from kbpg.common.secret import MASK, Secret
 from kbpg.credentials import file, rotation, storage
@@ -171,14 +170,6 @@ def renew_tls(ctx: typer.Context) -> None:
     raise typer.Exit(code)
 
 
-CutTransactionsOption = Annotated[
-    bool,
-    typer.Option(
-        "--cut-transactions", help="For pgbouncer and raft: terminate long transactions instead of aborting."
-    ),
-]
-
-
 @app.command()
 @declares(ROTATE_NEEDS)
 def rotate(
@@ -191,7 +182,6 @@ def rotate(
             "or all. raft restarts every db host in turn, including the primary: see docs/credentials.md.",
         ),
     ] = None,
-    cut_transactions: CutTransactionsOption = False,
 ) -> None:
     """Rotate passwords one at a time, while the cluster keeps serving; at both sites if there are two.
 
@@ -199,17 +189,15 @@ def rotate(
     Until then the new ones are in postgres.env.new. If interrupted, run kbpg credentials resume-rotation.
     """
 
-    raise typer.Exit(rotate_passwords(ctx.obj, what or [], resume=False, cut=cut_transactions))
+    raise typer.Exit(rotate_passwords(ctx.obj, what or [], resume=False))
 
 
 @app.command("resume-rotation")
 @declares(RESUME_ROTATION_NEEDS)
-def resume_rotation(
-    ctx: typer.Context, cut_transactions: CutTransactionsOption = False, without: WithoutLostHostOption = None
-) -> None:
+def resume_rotation(ctx: typer.Context, without: WithoutLostHostOption = None) -> None:
     """Finish an interrupted rotation."""
     options: Options = replace(ctx.obj, without=tuple(without or ()))
-    raise typer.Exit(rotate_passwords(options, [], resume=True, cut=cut_transactions))
+    raise typer.Exit(rotate_passwords(options, [], resume=True))
 
 
 def _load_credentials_file(ctx: typer.Context) -> ParsedCredentialsFile:
@@ -335,7 +323,7 @@ def _format_recovery_result(context: Context, seen: RecoveredSecrets, password: 
 # --- credentials rotate ---
 
 
-def rotate_passwords(options: Options, words: Sequence[str], *, resume: bool, cut: bool) -> int:
+def rotate_passwords(options: Options, words: Sequence[str], *, resume: bool) -> int:
     """Rotate the passwords that `words` name, or finish an interrupted rotation. Return the exit code."""
     context, found = read_context(options, credentials_exist=True)
     names = _parse_password_names(context, words, resume=resume)
@@ -356,7 +344,7 @@ def rotate_passwords(options: Options, words: Sequence[str], *, resume: bool, cu
                 preparation=ExplainUnreachable(ROTATION_NEEDS_ALL_HOSTS),
             )
             sessions.append(stack.enter_context(opening))
-        series = _create_series(sites, sessions, cut=cut)
+        series = _create_series(sites, sessions)
         lost_hosts = sorted(name for each in sessions for name in each.context.scope.lost)
         return _rotate_and_report(sites, series, names, lost_hosts)
 
@@ -392,7 +380,7 @@ def _report_nothing_to_resume(options: Options) -> int:
     return int(Exit.OK)
 
 
-def _create_series(sites: AllSites, sessions: Sequence[Session], *, cut: bool) -> RotationSeries:
+def _create_series(sites: AllSites, sessions: Sequence[Session]) -> RotationSeries:
     console = sites.console
     own = sites.own
 
@@ -407,7 +395,7 @@ def _create_series(sites: AllSites, sessions: Sequence[Session], *, cut: bool) -
     locked = [
         SiteSession(each.context, each.hosts, each.controller, each.records, each.learn) for each in sessions
     ]
-    return RotationSeries(found, locked, operator, PauseOptions(cut=cut))
+    return RotationSeries(found, locked, operator)
 
 
 def _rotate_and_report(

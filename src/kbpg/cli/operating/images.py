@@ -120,7 +120,7 @@ def _report_up_to_date(options: Options, console: Console, session: Session, sec
 
 def _roll_out(options: Options, doing: str) -> int:
     request = ApplyRequest(all_steps(options.capabilities))
-    return apply_and_print(options, request, ROLLOUT_NEEDS, doing=doing).exit_code
+    return apply_and_print(options.continued_by("apply-all"), request, ROLLOUT_NEEDS, doing=doing).exit_code
 
 
 def format_package_changes(changes: Sequence[PackageChange]) -> list[Line]:

@@ -16,8 +16,10 @@ from kbpg.cli.session_setup import (
     open_command,
 )
 from kbpg.cluster.replicas import find_primary
+from kbpg.cluster.session_rule import require_short_transactions
 from kbpg.common.errors import KbpgError, UsageError
 from kbpg.credentials.model import SERVICE_SECRETS
+from kbpg.engine.model import Interruption
 from kbpg.engine.needs import Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
 from kbpg.inventory.load import load
@@ -65,6 +67,7 @@ def move_data(
                 data_move.start_interrupted_node(runtime.for_place(name), moves.get(name))
             if inventory.has_failover and find_primary(runtime) in moves:
                 confirm_switchover(options, console, runtime)
+            require_short_transactions(runtime, Interruption(primary=find_primary(runtime) in moves))
             data_move.move_nodes(runtime, moves, session.locks)
         except KbpgError as error:
             error.hint = error.hint or "fix the cause, then run the same command again"

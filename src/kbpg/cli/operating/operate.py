@@ -27,9 +27,10 @@ from kbpg.cli.session_setup import (
     open_command,
 )
 from kbpg.cluster import pooler_reconnect
+from kbpg.cluster.client_pause import PauseOptions
 from kbpg.cluster.disruption import require_node_returns
 from kbpg.cluster.patroni_change import require_movable_lock
-from kbpg.cluster.pooler_pause import PauseOptions
+from kbpg.cluster.replica_drain import draining_replica
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.shutdown import require_not_stalled
 from kbpg.cluster.switchover import SwitchoverResult, await_former_primary
@@ -374,10 +375,6 @@ WithoutProxyOption = Annotated[
         help="Continue even if this proxy cannot be paused; its clients will see errors. May be repeated.",
     ),
 ]
-CutTransactionsOption = Annotated[
-    bool,
-    typer.Option("--cut-transactions", help="Terminate long transactions instead of aborting."),
-]
 
 
 @app.command("switchover")
@@ -388,7 +385,6 @@ def switchover(
         str, typer.Option("--to", metavar="HOST", help="The replica to promote; by default the best one.")
     ] = "",
     without: WithoutProxyOption = None,
-    cut_transactions: CutTransactionsOption = False,
     skip_verification: Annotated[
         bool,
         typer.Option("--skip-verification", help="Continue even if a node would not rejoin afterwards."),
@@ -413,9 +409,7 @@ def switchover(
             require_node_returns(runtime, leaving)
         confirm_switchover(options, console, runtime)
         console.show_spinner("switchover")
-        done = hand_over(
-            runtime, leaving=leaving, to=to, pause_options=PauseOptions(cut=cut_transactions, without=without)
-        )
+        done = hand_over(runtime, leaving=leaving, to=to, pause_options=PauseOptions(without=without))
         console.show_spinner(f"waiting for {leaving} to restart as a replica")
         rejoined = await_former_primary(runtime, done)
         document = {**asdict(done), "rejoined": rejoined}
@@ -512,5 +506,6 @@ def reinit(
         source = "a backup" if from_backup else "the primary"
         require_confirmation(options, console, f"replace the data on {host} with a new copy from {source}?")
         console.show_spinner(f"reinit {host}")
-        summary = _reinitialize_from_backup(runtime, host) if from_backup else reinitialize(runtime, host)
+        with draining_replica(runtime, host):
+            summary = _reinitialize_from_backup(runtime, host) if from_backup else reinitialize(runtime, host)
         console.report({"host": host, "done": summary}, [Line(summary, Style.GOOD)])

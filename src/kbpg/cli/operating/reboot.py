@@ -12,9 +12,10 @@ from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group, split_host_names
 from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, runtime_for_session
-from kbpg.cluster.replicas import find_primary
+from kbpg.cluster.session_rule import require_short_transactions
 from kbpg.common.errors import KbpgError
 from kbpg.credentials.model import SERVICE_SECRETS
+from kbpg.engine.model import Runtime
 from kbpg.engine.needs import Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
 from kbpg.engine.transport.reconnecting import ReconnectingHosts, connect_one
@@ -68,11 +69,13 @@ def reboot(
                 ):
                     runtime = runtime_for_session(session, console)
                     name = operation.next_host_to_reboot(runtime, remaining)
-                    if not done and find_primary(runtime) in remaining:
-                        confirm_switchover(options, console, runtime)
+                    if not done:
+                        _announce(options, console, runtime, remaining)
                     operation.reboot(runtime.for_place(name), links, session.locks, upgrade=upgrade_packages)
                 remaining.remove(name)
                 done.append(name)
+                flags = ["--upgrade-packages"] if upgrade_packages else []
+                options = options.continued_by("reboot", "--host", ",".join(remaining), *flags)
         except KbpgError as error:
             if done:
                 rest = " ".join(f"--host {name}" for name in remaining)
@@ -81,3 +84,10 @@ def reboot(
         seconds = time.monotonic() - started
         document = {"rebooted": done, "seconds": round(seconds, 3)}
         console.report(document, [Line(f"rebooted: {', '.join(done)} ({seconds:.0f} s)", Style.GOOD)])
+
+
+def _announce(options: Options, console: Console, runtime: Runtime, hosts: list[str]) -> None:
+    interruption = operation.interruption_by_reboots(runtime, hosts)
+    if interruption.primary:
+        confirm_switchover(options, console, runtime)
+    require_short_transactions(runtime, interruption)

@@ -41,6 +41,7 @@ def fence_primary(options: Options, to: str, *, accept_loss: bool) -> None:
             fenced = fence.request_fencing(runtime_for_session(session, console), plan)
         if not fenced:
             _kill_over_ssh(options, console, plan.primary)
+        options = options.continued_by("switchover", "--to", to)
         with open_session_with_spinner(options, console, "failover", needs, only=others) as session:
             runtime = runtime_for_session(session, console)
             leader = fence.await_successor(runtime, plan)

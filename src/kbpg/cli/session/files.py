@@ -15,7 +15,7 @@ from kbpg.credentials.file import (
 )
 from kbpg.credentials.file import load as load_credentials
 from kbpg.credentials.model import ExtraSecrets, generate
-from kbpg.engine.context import Context, Scope
+from kbpg.engine.context import Context, Scope, TransactionPolicy
 from kbpg.engine.transport.trust import Trust
 from kbpg.inventory.load import load
 from kbpg.inventory.types import CLIENT
@@ -85,6 +85,7 @@ def load_inventory_and_credentials(
         inventory,
         credentials,
         scope=Scope(options.limit),
+        transactions=TransactionPolicy(options.cut_transactions, options.cut_command),
         pki=pki,
         etcd_certificates=load_etcd_certificates(inventory, lenient=lenient),
         capabilities=options.capabilities,

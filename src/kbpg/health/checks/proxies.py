@@ -222,7 +222,7 @@ def check_interrupted_pgbouncer_pause(snapshot: Snapshot) -> Iterable[Observatio
         if not isinstance(resource, NoLeftoverPgBouncerPause):
             continue
         left = resource.read_leftover_pause(snapshot.facts.for_place(place))
-        if left is None or left.may_still_be_active(snapshot.taken or 0.0):
+        if left is None or left.may_still_be_active(snapshot.context, snapshot.taken or 0.0):
             continue
         ended = "it has since been resumed" if left.was_resumed else "it may still be paused"
         yield Observation(

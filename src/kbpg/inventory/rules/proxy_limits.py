@@ -42,6 +42,17 @@ def check_pools_suffice_for_processes(inventory: Inventory) -> Iterator[Violatio
         yield from check(("roles", index, "connection_limit"), role.connection_limit, len(inventory.proxies))
 
 
+@rule("pgbouncer.transaction_wait", "pgbouncer.query_wait_timeout")
+def check_transaction_wait(inventory: Inventory) -> Iterator[Violation]:
+    own = inventory.pgbouncer
+    if own.transaction_wait_seconds > own.max_transaction_wait:
+        yield (
+            ("pgbouncer", "transaction_wait"),
+            f"paused clients could time out: expected at most {own.max_transaction_wait}, "
+            f"or set pgbouncer.query_wait_timeout to {4 * own.transaction_wait_seconds}",
+        )
+
+
 DEFAULT_MEMORY_LIMIT = 1024 * MB
 """The memory limit of each service if the inventory sets none and its connections need no more."""
 BASE_MEMORY = 64 * MB

@@ -13,7 +13,7 @@ from kbpg.cluster.startup import require_startable
 from kbpg.common.errors import NotConverged
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
-from kbpg.engine.model import Change, Impact, Requirement, Resource, Runtime, Undo, Want
+from kbpg.engine.model import Change, Impact, Interruption, Requirement, Resource, Runtime, Undo, Want
 from kbpg.inventory.patches import SHORT_TTL, timer_patches
 from kbpg.inventory.prediction import Fault, predict_recovery_time
 from kbpg.inventory.services import UNPATCHED_MIN_TTL
@@ -420,6 +420,9 @@ class DynamicConfig(Resource):
         shrinks = compare_standby_limits(in_force, desired).shrinks & differing
         return Impact.RESTART if shrinks else Impact.SWITCHOVER
 
+    def interruption(self, change: Change, facts: Facts) -> Interruption:
+        return Interruption(primary=self.impact(change, facts) >= Impact.RESTART)
+
     def fix(self, runtime: Runtime, change: Change) -> None:
         """PATCH the difference, then wait until every node has applied it."""
         names = self._context.db_names
@@ -557,6 +560,9 @@ class PendingRestart(Resource):
     def impact(self, change: Change, facts: Facts) -> Impact:
         """Return SWITCHOVER on the primary; RESTART on a replica, or if the primary is restarted in place."""
         return Impact.RESTART if self._decreasing_limits(facts) else restart_impact(facts, self._node)
+
+    def interruption(self, change: Change, facts: Facts) -> Interruption:
+        return Interruption(primary=is_primary(facts, self._node, facts.here))
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
         names = ", ".join(self._decreasing_limits(facts))

@@ -11,9 +11,9 @@ from kbpg.cluster.assessment.host_promises import PARAMETERS_PROBE
 from kbpg.cluster.assessment.problem import Blocks
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import assess
+from kbpg.cluster.client_pause import LENIENT_PAUSE, PauseOptions
 from kbpg.cluster.disruption import require_node_returns
 from kbpg.cluster.node_progress import NodeProgress, poll_while_advancing
-from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions
 from kbpg.cluster.restart import REJOIN_TIMEOUT, await_rewind, restart_postgresql
 from kbpg.cluster.startup import raise_if_start_keeps_failing, require_startable
 from kbpg.cluster.subtransactions import warn_before_replica_restart

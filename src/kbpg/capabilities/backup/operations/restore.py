@@ -45,7 +45,8 @@ from kbpg.capabilities.backup.services.restore_state import (
     restore_progress,
 )
 from kbpg.capabilities.backup.steps.restored import LOGINS_STEP, roles_step
-from kbpg.cluster.pooler_pause import LENIENT_PAUSE, pause_clients, pause_time_limit
+from kbpg.cluster.client_pause import pause_for_restore
+from kbpg.cluster.replica_drain import report_replica_sessions
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import request_restart
 from kbpg.cluster.shutdown import checkpoint
@@ -186,6 +187,7 @@ def _start_copy(runtime: Runtime, change: Cutover) -> None:
         if change.is_in_place:
             stop_postgres(host, "fast", check=True)
         elif not has_placeholder(runtime, change.to):
+            report_replica_sessions(runtime, change.to)
             stop_replica(runtime, change.to)
         call_agent(host, SwapInCopy(change.name, change.stamp))
     else:  # even a paused Patroni keeps trying to recover data that has crashed
@@ -214,16 +216,14 @@ def _switch_clients_to_copy(runtime: Runtime, change: Cutover, done: CutoverResu
     move_aside = move_data_aside_command(host_paths(runtime.context).pgdata, change.stamp)
     stop = f"{shlex.join(stop_postgres_command('fast'))} && {shlex.join(move_aside)}"
     progress = restore_progress(runtime, change)
-    with pause_clients(
-        runtime, change.leaving, f"restore cutover from {change.leaving}", LENIENT_PAUSE
-    ) as clients:
+    with pause_for_restore(runtime, change.leaving, f"restore cutover from {change.leaving}") as clients:
         progress.begin(RestorePhase.STOP_PRIMARY)
         if change.is_in_place:
             _start_copy_with_roles(runtime, change, done)
         else:
             leaving.run(["sh", "-c", f"trap '' HUP PIPE; {stop}"], timeout=PATRONI_STOP_TIMEOUT + 60)
         progress.begin(RestorePhase.RESUME_CLIENTS)
-        ends = clients.since + pause_time_limit(runtime.context)
+        ends = clients.ends
         # One releases the lock and the other takes it. The new primary's Patroni allows commits without replicas only
         # in its next HA cycle, after `loop_wait`
         wake_patroni_while_paused(runtime, {change.leaving, change.to}, clients, ends, pause=0.1)

@@ -23,8 +23,9 @@ from kbpg.capabilities.sites.cluster import SiteCluster
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
+from kbpg.cluster.session_rule import require_short_transactions
 from kbpg.common.errors import Refused, UsageError
-from kbpg.engine.model import Runtime
+from kbpg.engine.model import STOPS_PRIMARY, Interruption, Runtime
 from kbpg.engine.needs import ANY_SITE, READ_REACHABLE_HOSTS, Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
 from kbpg.inventory.model import Inventory
@@ -283,6 +284,7 @@ def _run_upgrade(
         require_no_obstacles(console, obstacles)
         console.log(_announce(inventory, state, first))
         require_confirmation(options, console, f"upgrade to PostgreSQL {to}?")
+        require_short_transactions(runtime, Interruption(primary=not prepare))
         console.show_spinner("upgrade")
         sides = Sides(runtime, state, sites.standby, skip_checksums=skip_checksums)
         waits = upgrade.start(sides, first)
@@ -299,6 +301,7 @@ def _run_upgrade(
             require_no_obstacles(console, [*promises.promise_obstacles(sides.serving), *notes])
             console.log([_single_copy_warning(to, state.new.hosts[0])] * (len(state.new.hosts) == 1))
             require_confirmation(options, console, f"cut over to PostgreSQL {to}?")
+            require_short_transactions(sides.serving, STOPS_PRIMARY)
             console.show_spinner("upgrade")
     if sides.state.serving != to:
         cutover.verify(sides)

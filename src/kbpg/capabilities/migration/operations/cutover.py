@@ -25,8 +25,8 @@ from kbpg.capabilities.migration.services.state import (
     find_upgrade,
     read_state_files,
 )
+from kbpg.cluster.client_pause import PauseOptions, pause_clients
 from kbpg.cluster.patroni_change import request_patroni_change
-from kbpg.cluster.pooler_pause import PauseOptions, pause_clients, pause_time_limit
 from kbpg.cluster.shutdown import checkpoint
 from kbpg.cluster.switchover import (
     resume_when_writable,
@@ -77,7 +77,10 @@ def cut_over(sides: Sides) -> Waits:
     with _settled_afterwards(sides), armed_routes(sides, major, arriving) as routes, ExitStack() as stack:
         worker = agent_client.prepare(request, shown="prepare the cutover", timeout=request.timeout)
         stack.callback(worker.release)
-        with pause_clients(source, leaving, f"cutover to PostgreSQL {major}", PauseOptions()) as clients:
+        doing = f"cutover to PostgreSQL {major}"
+        with pause_clients(
+            source, leaving, doing, PauseOptions(), replicas=source.context.db_names
+        ) as clients:
             try:
                 sides.begin(UpgradePhase.CLOSE_SOURCE)
                 # From here on, the agent and the proxies finish without kbpg
@@ -131,12 +134,13 @@ def upgrade_in_place(sides: Sides) -> Waits:
         convert = nodes.prepare_conversion(old, new, primary, settings, replica=False)
         patroni_pause.pause(old)
         checkpoint(old, primary)
-        with pause_clients(proxies, primary, f"upgrade to PostgreSQL {major}", PauseOptions()) as clients:
+        doing = f"upgrade to PostgreSQL {major}"
+        with pause_clients(proxies, primary, doing, PauseOptions(), replicas=old.context.db_names) as clients:
             route_to(sides, major)
             sides.begin(UpgradePhase.CONVERT_PRIMARY)
             convert()
             sides.begin(UpgradePhase.START_PRIMARY, seconds=time.monotonic() - clients.since)
-            ends = max(clients.since + pause_time_limit(old.context), time.monotonic() + WRITE_TIMEOUT)
+            ends = max(clients.ends, time.monotonic() + WRITE_TIMEOUT)
             wake_patroni_while_paused(new, [primary], clients, ends, pause=0.1)
             resume_when_writable(sides.with_all_proxies(major), primary, clients, ends, waits)
     settle(sides)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from typing import Any
 
 from kbpg.capabilities.migration.operations.sides import Sides, apply_stages, apply_step, await_primary
@@ -11,6 +12,7 @@ from kbpg.capabilities.migration.services import agent
 from kbpg.capabilities.migration.services.state import UpgradePhase
 from kbpg.cluster.consensus_members import read_consensus_and_disks
 from kbpg.cluster.patroni_change import patch_dynamic_config, require_quorum
+from kbpg.cluster.replica_drain import draining_replica
 from kbpg.common.errors import HostError, Refused
 from kbpg.common.local import load_host_script
 from kbpg.engine.context import Context
@@ -266,7 +268,10 @@ def move_host(sides: Sides, name: str, major: int, *, keep_data: bool = False) -
         sides.begin(UpgradePhase.REMOVE_DATA, host=name, major=major)
         # A host that has moved already has such data only if its volume was missing then
         has_reappeared = sides.state.lossy and name in runtime.context.db_names
-        empty_host(runtime, name, sides.state.stamp, keep_data=keep_data or has_reappeared)
+        with (
+            draining_replica(sides.serving, name) if name in sides.serving.context.db_names else nullcontext()
+        ):
+            empty_host(runtime, name, sides.state.stamp, keep_data=keep_data or has_reappeared)
         sides.begin(UpgradePhase.CLONE)
     if name not in runtime.context.db_names:
         sides.record(sides.state.with_host(name, major))

@@ -38,11 +38,13 @@ from kbpg.capabilities.migration.services.state import (
     UpgradePhase,
 )
 from kbpg.cluster.clone_size import read_data_size
+from kbpg.cluster.replica_drain import draining_replica
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
+from kbpg.cluster.session_rule import require_short_transactions
 from kbpg.cluster.switchover import is_standby_leader
-from kbpg.common.errors import HostError, KbpgError, NotConverged, Refused, UsageError
+from kbpg.common.errors import HostError, KbpgError, LongTransactions, NotConverged, Refused, UsageError
 from kbpg.common.meter import Meter, StallTimer
-from kbpg.engine.model import Runtime
+from kbpg.engine.model import STOPS_PRIMARY, Runtime
 from kbpg.on_host.migration.messages import (
     Analyze,
     CleanUp,
@@ -166,7 +168,9 @@ def _build_follower(sides: Sides, first: str) -> None:
     sides.record(sides.state.with_host(first, new))
     _update_monitoring(sides)
     sides.begin(UpgradePhase.CONVERT_REPLICA, host=first)
-    position = nodes.prepare_conversion(runtime, sides.other, first, settings, replica=True)()
+    convert = nodes.prepare_conversion(runtime, sides.other, first, settings, replica=True)
+    with draining_replica(runtime, first):
+        position = convert()
     nodes.end_conversion(sides.other, first)
     nodes.start_node(sides.other, first)
     await_configuration(sides.other)
@@ -340,6 +344,7 @@ def undo(sides: Sides, *, force: bool = False) -> tuple[Runtime, Waits]:
     ):
         _abandon_new_cluster(sides)
     elif state.serving == state.new.major:
+        require_short_transactions(sides.serving, STOPS_PRIMARY)
         with _suggesting_force():
             cutover.verify(sides)
             waits = cutover.cut_over(sides)
@@ -353,6 +358,8 @@ def undo(sides: Sides, *, force: bool = False) -> tuple[Runtime, Waits]:
 def _suggesting_force() -> Iterator[None]:
     try:
         yield
+    except LongTransactions:
+        raise
     except KbpgError as error:
         other = "kbpg upgrade undo --force returns without the changes that the old cluster lacks"
         error.hint = f"{error.hint}; {other}" if error.hint else other

@@ -1,0 +1,162 @@
+"""The one rule for the sessions that are in the way when kbpg stops PostgreSQL, HAProxy or PgBouncer.
+
+A transaction on the primary that came through a proxy, and any in a PgBouncer that must be paused, is *blocking*.
+It is waited for. If it outlasts `pgbouncer.transaction_wait`, the command is refused, unless the user has agreed to
+cut it. Any other transaction gets a bounded time, and is then reported and cut. Idle sessions are only counted.
+
+`client_pause.py` and `replica_drain.py` keep new work away meanwhile. See docs/adr/0010-pause-guard.md.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+
+from kbpg.common.errors import LongTransactions
+from kbpg.common.wait import Poll
+from kbpg.engine.model import Interruption, Runtime
+from kbpg.services.client_sessions import ClientSession, SessionReader, terminate_transactions
+from kbpg.services.patroni import read_nodes
+
+QUIET_SECONDS = 1.0
+"""A transaction that is no older does not prolong a pause noticeably."""
+POLL_INTERVAL = 0.5
+MAX_LISTED = 10
+
+
+def is_blocking(session: ClientSession, interruption: Interruption) -> bool:
+    if not session.in_transaction or session.haproxy is None:
+        return False
+    loses_route = interruption.primary or session.haproxy in interruption.haproxies
+    if session.pgbouncer:
+        return loses_route or session.pgbouncer in interruption.haproxies | interruption.pgbouncers
+    return loses_route and session.row.is_on_primary
+
+
+def is_disconnected(session: ClientSession, interruption: Interruption) -> bool:
+    """An idle server connection of PgBouncer has no client that would notice."""
+    if session.pgbouncer and not session.in_transaction:
+        return False
+    return (
+        (interruption.primary and session.row.is_on_primary)
+        or session.node in interruption.replicas
+        or session.haproxy in interruption.haproxies
+        or session.pgbouncer in interruption.pgbouncers
+    )
+
+
+def require_short_transactions(
+    runtime: Runtime, interruption: Interruption, without: Collection[str] = ()
+) -> None:
+    """Call this before a command's first change. Raises `LongTransactions` if its pause would be refused.
+
+    `without` are the proxies that will not be paused.
+    """
+    if interruption.primary and _is_standby_site(runtime):
+        interruption = replace(interruption, primary=False)
+    if interruption and not runtime.context.transactions.may_cut:
+        SessionRule(runtime, interruption, without).await_open_transactions()
+
+
+def _is_standby_site(runtime: Runtime) -> bool:
+    """Its clients write to the other site, and are not paused for its leader."""
+    if not runtime.context.inventory.site:
+        return False
+    nodes = read_nodes(runtime, runtime.context.db_names).values()
+    return all(node.is_standby_leader or not node.is_primary for node in nodes)
+
+
+class SessionRule:
+    """The rule, applied to one interruption. `limit` is the age in seconds from which a transaction is long."""
+
+    def __init__(self, runtime: Runtime, interruption: Interruption, without: Collection[str] = ()) -> None:
+        context = runtime.context
+        self._runtime = runtime
+        self._interruption = interruption
+        self._policy = context.transactions
+        proxies = [name for name in context.proxy_names if name not in without]
+        self._reader = SessionReader(runtime, context.db_names, proxies)
+        self.limit = context.inventory.pgbouncer.transaction_wait_seconds
+        self.max_wait = 2 * self.limit
+        """Seconds to wait for a transaction while no client is paused."""
+        self.sessions: Sequence[ClientSession] = ()
+        """As they were read last."""
+
+    def read_sessions(self) -> None:
+        self.sessions = self._reader.read()
+
+    @property
+    def blocking(self) -> list[ClientSession]:
+        return [each for each in self.sessions if is_blocking(each, self._interruption)]
+
+    def older_than(self, seconds: float) -> list[ClientSession]:
+        return [each for each in self.blocking if each.seconds > seconds]
+
+    def await_open_transactions(self) -> None:
+        """Wait until the blocking transactions that are open now have ended. Raises `LongTransactions`."""
+        self._await_none_older_than(lambda waited: max(QUIET_SECONDS, min(waited, self.limit)))
+
+    def await_quiet_instant(self) -> None:
+        """Wait for `limit` for an instant without an old transaction, and then only for one without a long one.
+
+        Raises `LongTransactions`.
+        """
+        self._await_none_older_than(lambda waited: QUIET_SECONDS if waited < self.limit else self.limit)
+
+    def _await_none_older_than(self, age_after: Callable[[float], float]) -> None:
+        began = time.monotonic()
+        for attempt, _ in enumerate(Poll(self.max_wait, POLL_INTERVAL)):
+            self.read_sessions()
+            old = self.older_than(age_after(time.monotonic() - began))
+            if self._policy.may_cut:
+                old = [each for each in old if each.seconds <= self.limit]
+            if not old:
+                return
+            if attempt == 0:
+                self._runtime.report(f"waiting for open transactions to finish, such as {old[0]}")
+        if not self._policy.may_cut:
+            raise self._refusal(old)
+
+    def cut_or_refuse(self, sessions: Sequence[ClientSession]) -> None:
+        """Terminate these blocking transactions, or raise `LongTransactions`, even if none could be listed."""
+        if not self._policy.may_cut:
+            raise self._refusal(sessions)
+        self._report_list("terminating these transactions:", sessions)
+        terminate_transactions(self._runtime, sessions)
+
+    def _refusal(self, sessions: Sequence[ClientSession]) -> LongTransactions:
+        subject = f"{len(sessions)} transactions" if len(sessions) > 1 else "a transaction"
+        return LongTransactions(
+            f"cannot stop {self._interruption}: {subject} did not finish within {self.limit:g} s "
+            "(pgbouncer.transaction_wait)",
+            detail=_listing(sessions) or ["PgBouncer has one open, but its node could not be queried"],
+            command=self._policy.cut_command,
+        )
+
+    def report_disconnects(self, paused: Collection[str] = ()) -> None:
+        """Report the sessions that the interruption will close. The PgBouncers in `paused` have released theirs."""
+        sessions = [
+            each
+            for each in self.sessions
+            if is_disconnected(each, self._interruption) and each.pgbouncer not in paused
+        ]
+        transactions = [each for each in sessions if each.in_transaction]
+        self._report_list("warning: these transactions may be cut:", transactions)
+        if idle := len(sessions) - len(transactions):
+            self._runtime.report(f"idle sessions that may be disconnected: {idle}")
+        if unreadable := self._reader.unreadable_nodes:
+            self._runtime.report(f"could not list the sessions on {', '.join(unreadable)}")
+
+    def _report_list(self, heading: str, sessions: Sequence[ClientSession]) -> None:
+        if sessions:
+            self._runtime.report(heading)
+        for line in _listing(sessions):
+            self._runtime.report(f"  {line}")
+
+
+def _listing(sessions: Sequence[ClientSession]) -> list[str]:
+    lines = [str(each) for each in sessions[:MAX_LISTED]]
+    if len(sessions) > MAX_LISTED:
+        lines.append(f"and {len(sessions) - MAX_LISTED} more")
+    return lines
