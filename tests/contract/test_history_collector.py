@@ -178,14 +178,17 @@ def test_lock_queue_is_attributed_to_its_head(node, collector):
 
 def test_prepared_transaction_blocks_a_session_in_another_encoding(node, collector):
     admin(node, "create database latin encoding 'LATIN1' locale 'C' template template0")
+    node.sql('create role "rené"; grant "rené" to owner', "admin", "latin")
     node.sql("begin; select pg_advisory_xact_lock(1); prepare transaction 'p'", database="latin")
     with closing(node.connect(database="latin")) as waiter:
-        waiter.pgconn.send_query("select pg_advisory_xact_lock(1) as été".encode("latin1"))
+        waiter.execute('set role "rené"')
+        waiter.pgconn.send_query("select pg_advisory_xact_lock(1) as thés".encode("latin1"))
         collector.await_blocked(1)
         collector.pass_minute()
         node.sql("rollback prepared 'p'", database="latin")
         waiter.pgconn.get_result()
     assert [each.blocker.state for each in read(collector.host).blocking(ALWAYS)] == ["prepared transaction"]
+    assert collector.recording.problem is None
 
 
 @pytest.mark.parametrize("seconds", [-5, 600])

@@ -201,3 +201,16 @@ def test_restored_objects_do_not_modify_live_data(
     assert app.living_data() == before
     app.ask(app.living, f"insert into {TARGET}.orders (customer, number) values (7, 8)")  # noqa: S608
     assert app.living_data() == before
+
+
+def test_a_database_keeps_its_properties_in_its_own_encoding(app, bring):
+    create = "create database app template template0 encoding 'LATIN1'"
+    app.ask(app.copy, f"drop database app; {create}", "postgres")
+    properties = "alter database app set app.city = 'Orléans'; comment on database app is 'été'"
+    app.ask(app.copy, f"set client_encoding = utf8; {properties}")
+    bring("")
+    comment = (
+        "select shobj_description(oid, 'pg_database') from pg_database where datname = current_database()"
+    )
+    shown = app.ask(app.living, f"set client_encoding = utf8; show app.city; {comment}", TARGET)
+    assert shown.split() == ["Orléans", "été"]

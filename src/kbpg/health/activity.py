@@ -19,7 +19,8 @@ select pid, coalesce(usename, ''), coalesce(datname, ''), coalesce(application_n
        coalesce(host(client_addr), 'local'), coalesce(state, ''),
        extract(epoch from clock_timestamp() - xact_start)::float8,
        extract(epoch from clock_timestamp() - query_start)::float8,
-       coalesce(wait_event_type || ': ' || wait_event, ''), pg_blocking_pids(pid), query
+       coalesce(wait_event_type || ': ' || wait_event, ''), pg_blocking_pids(pid), textsend(query),
+       coalesce((select pg_encoding_to_char(encoding) from pg_database where oid = datid), 'UTF8')
   from pg_stat_activity
  where backend_type = 'client backend' and pid <> pg_backend_pid()
    and (state <> 'idle' or state is null)
@@ -54,9 +55,20 @@ Session = TypeVar("Session", ActiveSession, Backend)
 
 def list_active_sessions(runtime: Runtime) -> list[ActiveSession]:
     """Return the non-idle sessions on the primary, oldest transaction first. Raises `HostError`."""
-    found = [ActiveSession(*row) for row in query_node(runtime, find_primary(runtime), _SESSIONS_QUERY)]
+    rows = query_node(runtime, find_primary(runtime), _SESSIONS_QUERY)
+    found = [_parse_session(row) for row in rows]
     behind = _client_addresses_by_backend_pid(runtime)
     return [replace(each, client=behind.get(each.pid, each.client)) for each in found]
+
+
+def _parse_session(row: tuple[Any, ...]) -> ActiveSession:
+    """The statement is in the encoding of the session's database."""
+    *columns, statement, encoding = row
+    try:
+        columns.append(statement.decode(encoding.replace("WIN", "cp"), errors="replace"))
+    except LookupError:  # such as SQL_ASCII
+        columns.append(statement.decode(errors="replace"))
+    return ActiveSession(*columns)
 
 
 def _client_addresses_by_backend_pid(runtime: Runtime) -> dict[int, str]:

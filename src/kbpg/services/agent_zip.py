@@ -9,10 +9,10 @@ from pathlib import Path
 from types import ModuleType
 
 from kbpg.common import durable, meter, units, wait, wal
-from kbpg.on_host import as_owner, codec, own_sessions, protocol
+from kbpg.on_host import as_owner, codec, lenient_text, own_sessions, protocol
 
 SOURCE_ROOT = Path(__file__).parents[2]
-SHARED_BY_AGENTS = (as_owner, codec, durable, meter, own_sessions, protocol, units, wait, wal)
+SHARED_BY_AGENTS = (as_owner, codec, durable, lenient_text, meter, own_sessions, protocol, units, wait, wal)
 
 
 def build_agent_zip(

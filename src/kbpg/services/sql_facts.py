@@ -47,3 +47,13 @@ class RowsFact(SqlFact[tuple[tuple[Any, ...], ...]]):
 
     def parse(self, rows: Sequence[tuple[Any, ...]]) -> tuple[tuple[Any, ...], ...]:
         return tuple(rows)
+
+
+def explain_statement_statistics_error(reason: str) -> str:
+    """PostgreSQL cannot convert a statement of an SQL_ASCII database, and then fails the whole view."""
+    if "invalid byte sequence" not in reason:
+        return reason
+    return (
+        f"{reason}; if a database has the encoding SQL_ASCII, run ALTER DATABASE … SET pg_stat_statements.track = "
+        "none for it, reconnect its clients, and run SELECT pg_stat_statements_reset() on this node"
+    )

@@ -45,7 +45,7 @@ def test_client_address_is_resolved_through_pgbouncer(monkeypatch: pytest.Monkey
 
     from kbpg.health import activity
 
-    row = (7, "kb_app", "shop", "", "192.0.2.11", "active", 1.0, 1.0, "", [], "select 1")
+    row = (7, "kb_app", "shop", "", "192.0.2.11", "active", 1.0, 1.0, "", [], b"select 1", "UTF8")
     answers: dict[str, list[dict[str, Any]]] = {
         "CLIENTS": [
             {"process": 1, "ptr": "0x1", "addr": "192.0.2.77"},

@@ -14,6 +14,7 @@ from kbpg.health.activity import query_node
 from kbpg.on_host.history.model import Statement, StatementTotal, Usage
 from kbpg.on_host.history.scrub import ELLIPSIS, MAX_LENGTH, scrub
 from kbpg.on_host.history.variants import Group, group_variants
+from kbpg.services.sql_facts import explain_statement_statistics_error
 
 SortOrder = Callable[[Usage], float]
 SORT_ORDERS: dict[str, SortOrder] = {
@@ -91,7 +92,7 @@ def read_live_statements(runtime: Runtime, node: str, in_full: int = 0) -> list[
         if "pg_stat_statements must be loaded" in error.reason:
             why = "pg_stat_statements is not in the inventory's shared_preload_libraries"
             raise Refused(f"statement statistics are not available: {why}") from error
-        raise
+        raise HostError(node, explain_statement_statistics_error(error.reason)) from error
     totals = [
         StatementTotal(node, Statement(role, database, queryid, _displayed(text)), Usage(*counters))
         for role, database, queryid, text, *counters in rows

@@ -14,6 +14,7 @@ from kbpg.common.errors import HostError
 from kbpg.common.parallel import call_later
 from kbpg.common.secret import Secret, mask_sql_passwords
 from kbpg.engine.transport.host import Reader, journaled_change
+from kbpg.on_host.lenient_text import lenient_adapters
 from kbpg.on_host.own_sessions import (
     TRANSACTION_TIMEOUT,
     format_options,
@@ -184,6 +185,7 @@ def connect_via_local_port(
                 gssencmode="disable",
                 autocommit=True,
                 prepare_threshold=None,
+                context=lenient_adapters(),
                 **more,
             )
         except psycopg.OperationalError as error:

@@ -91,7 +91,7 @@ def first_error(text: str) -> str:
     """Return the first error in the output of psql or pg_dump."""
     lines = text.strip().splitlines() or ["the PostgreSQL client was killed"]
     errors = (found[1] for line in lines if (found := re.search("(?:ERROR|FATAL):  (.*)", line)))
-    return next(errors, lines[0])
+    return next(errors, lines[0]).encode(errors="replace").decode()
 
 
 def psql(conninfo: str, statements: str, env: Mapping[str, str]) -> str:
@@ -102,7 +102,7 @@ def psql(conninfo: str, statements: str, env: Mapping[str, str]) -> str:
         env={**env, **psql_environment()},
         input=statements,
         capture_output=True,
-        text=True,
+        errors="surrogateescape",  # shared catalogs and dumps may be in another encoding
         check=False,
     )
     if done.returncode:

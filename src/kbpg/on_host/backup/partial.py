@@ -212,13 +212,14 @@ def load_selection_into_primary(copy: Instance, selection: Selection, primary: s
         raise AgentError(f"there is a database {target} already; if an interrupted restore left it, drop it")
     # These options leave only CREATE DATABASE and its settings
     argv = ["pg_dump", "--create", "--schema-only", "--section=data", "--no-blobs", copy.conninfo(target)]
-    definition = subprocess.run(argv, env=dump_environment(), capture_output=True, text=True, check=False)
+    definition = subprocess.run(
+        argv, env=dump_environment(), capture_output=True, errors="surrogateescape", check=False
+    )
     if definition.returncode:
         raise AgentError(first_error(definition.stderr))
     try:
-        _execute_on_primary(
-            primary, "postgres", definition.stdout + copy.execute(_PRIVILEGES.format(target=name), target)
-        )
+        privileges = copy.execute(_PRIVILEGES.format(target=name), target)
+        _execute_on_primary(primary, "postgres", f"{definition.stdout}reset client_encoding;\n{privileges}")
         return _load(copy, primary, target, schema="")
     except AgentError:
         with suppress(AgentError):

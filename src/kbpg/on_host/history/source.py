@@ -8,8 +8,6 @@ from functools import lru_cache
 from typing import Any
 
 import psycopg
-from psycopg.abc import Buffer
-from psycopg.adapt import Loader
 from psycopg.conninfo import make_conninfo
 from psycopg.rows import namedtuple_row
 from psycopg.sql import SQL, Identifier
@@ -17,6 +15,7 @@ from psycopg.sql import SQL, Identifier
 from kbpg.on_host.history.minute import Counters, Entry, Reading, SessionGroup, SlowCall, Wait
 from kbpg.on_host.history.model import CPU, Blocker, Statement
 from kbpg.on_host.history.scrub import ELLIPSIS, MAX_LENGTH, scrub
+from kbpg.on_host.lenient_text import lenient_adapters
 from kbpg.on_host.own_sessions import (
     OWN_SETTINGS,
     disable_transaction_timeout,
@@ -53,12 +52,14 @@ _CLIENT_SETTINGS = {
     "options": format_options(_SESSION_SETTINGS),
 }
 
-_SESSIONS = """
+_PADDING = "   "
+"""left() fails if a statement in another encoding seems to end in the middle of a UTF-8 character."""
+_SESSIONS = f"""
 select pid, application_name, state, backend_type, query_start, wait_event_type, wait_event,
        coalesce(usename::text, backend_type) as role, coalesce(datname::text, '') as database,
-       nullif(query_id, 0) as queryid, left(query, 1024) as query
+       nullif(query_id, 0) as queryid, left(query || '{_PADDING}', 1024) as query
   from pg_stat_activity
-"""
+"""  # noqa: S608
 _SAMPLE = f"""
 select floor(date_part('epoch', now()))::bigint as at, pg_is_in_recovery() as in_recovery,
        (select sender_host from pg_stat_wal_receiver) as upstream,
@@ -127,13 +128,6 @@ class Sample:
     slow_calls: dict[str, SlowCall]
 
 
-class _LenientText(Loader):
-    """pg_stat_activity has each query in the encoding of its own database."""
-
-    def load(self, data: Buffer) -> str:
-        return bytes(data).decode(errors="replace")
-
-
 class Source:
     """It never leaves a transaction open. Methods raise `psycopg.Error` or `AgentError`."""
 
@@ -141,10 +135,9 @@ class Source:
         self.role = parameters["user"]
         self._site_addresses = site_addresses
         self._connection = psycopg.connect(
-            make_conninfo("", **_CLIENT_SETTINGS, **parameters), autocommit=True
+            make_conninfo("", **_CLIENT_SETTINGS, **parameters), autocommit=True, context=lenient_adapters()
         )
         disable_transaction_timeout(self._connection)
-        self._connection.adapters.register_loader("text", _LenientText)
 
     def close(self) -> None:
         self._connection.close()
@@ -216,8 +209,9 @@ class Source:
 
 
 def _statement(session: Any) -> Statement:
-    text = _scrub_sampled(session.query) if session.query else None
-    if text and len(session.query.encode()) >= TRUNCATED_BYTES:
+    query = (session.query or "").removesuffix(_PADDING)
+    text = _scrub_sampled(query) if query else None
+    if text and len(query.encode()) >= TRUNCATED_BYTES:
         text = text.removesuffix(ELLIPSIS) + ELLIPSIS
     return Statement(session.role, session.database, session.queryid, text)
 

@@ -41,7 +41,7 @@ def require_everything_replicated(link: Link) -> None:
     problems = roles.database_differences(link.source, link.target)
     problems += [
         f"prepared transaction {each}"
-        for each in link.source.main.column("select gid from pg_prepared_xacts")
+        for each in link.source.main.column("select encode(textsend(gid), 'escape') from pg_prepared_xacts")
     ]
     for name in link.databases:
         if link.source.database(name).rows("select from pg_largeobject_metadata limit 1"):

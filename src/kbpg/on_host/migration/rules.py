@@ -81,7 +81,7 @@ SERVER_RULES = (
         (*UPGRADES, IMPORT),
         "prepared transactions are open",
         "run COMMIT PREPARED or ROLLBACK PREPARED",
-        "select gid from pg_prepared_xacts",
+        "select encode(textsend(gid), 'escape') from pg_prepared_xacts",  # it may be in any encoding
     ),
     Rule(
         "logical-slots",

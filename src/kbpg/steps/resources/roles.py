@@ -20,7 +20,7 @@ from kbpg.inventory.document import SIZE_UNITS
 from kbpg.inventory.model import OwnRole, Setting
 from kbpg.inventory.types import METRICS_ROLE, normalize_parameter_units, parse_boolean
 from kbpg.services.layout import CONTAINER_UID, PATRONI
-from kbpg.services.sql_facts import RolesFact, RowsFact
+from kbpg.services.sql_facts import RolesFact, RowsFact, explain_statement_statistics_error
 from kbpg.services.templates import render
 from kbpg.steps.resources.databases import PrimaryResource
 from kbpg.steps.resources.identity import initialization_facts, is_cluster_initialized
@@ -131,7 +131,10 @@ class NoPasswordsInStatStatements(Resource):
         return {"statements with a password": 0}
 
     def have(self, facts: Facts) -> Want:
-        facts.get(self._facts["postgres"])
+        try:
+            facts.get(self._facts["postgres"])
+        except NotKnown as error:
+            raise type(error)(explain_statement_statistics_error(error.reason)) from error
         return {
             "statements with a password": max(
                 (count for _, _, count in self._count_by_database(facts)), default=0
