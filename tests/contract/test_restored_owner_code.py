@@ -171,3 +171,78 @@ def test_a_database_loaded_by_its_owners_is_the_same(app, bring, monkeypatch, en
     loaded = bring("")
     assert (loaded.tables, loaded.rows) == (5, 12)
     assert dump(app, app.living, TARGET) == dump(app, app.copy, TARGET)
+
+
+def nested_functions(schema, language="sql"):
+    """`outer_call` names `inner_call` without its schema."""
+    body = "select inner_call(n)" if language == "sql" else "begin return inner_call(n); end"
+    return f"""{AS_OWNER} create schema shop; create schema tools; set search_path = {schema};
+create function inner_call(n int) returns int language sql immutable as 'select n * 2';
+create function shop.outer_call(n int) returns int language {language} immutable as '{body}';
+"""
+
+
+GENERATED = "create table shop.items (n int, twice int generated always as (shop.outer_call(n)) stored);"
+INSERT = "insert into shop.items values (1);"
+
+
+@pytest.mark.parametrize("language", ["sql", "plpgsql"])
+@pytest.mark.parametrize(
+    "table",
+    [
+        GENERATED,
+        "create table shop.items (n int check (shop.outer_call(n) > 0));",
+        "create domain shop.even int check (shop.outer_call(value) > 0); create table shop.items (n shop.even);",
+        "create table shop.items (n int, twice int default shop.outer_call(1));",
+    ],
+)
+def test_a_function_may_call_another_without_its_schema(app, bring, table, language):
+    app.both(
+        f"grant create on schema public to owner; {nested_functions('public', language)} {table} {INSERT}"
+    )
+    assert bring("shop.items").rows == 1
+    assert app.ask(app.living, f"table {TARGET}.items") == app.ask(app.living, "table shop.items")
+
+
+@pytest.mark.parametrize("part", ["shop.items", "shop", ""])
+@pytest.mark.parametrize(
+    ("schema", "setting"),
+    [
+        ("shop", ""),
+        ("tools", "alter database app set search_path = tools;"),
+        (
+            "tools",
+            "alter database app set search_path = ''; alter role owner in database app set search_path = tools;",
+        ),
+    ],
+)
+def test_the_search_path_has_the_tables_schema_and_the_owners(app, bring, part, schema, setting):
+    app.both(setting + nested_functions(schema) + GENERATED + INSERT)
+    assert bring(part).rows == 1
+
+
+def test_an_index_may_call_a_function_without_its_schema(app, bring):
+    if int(app.ask(app.copy, "show server_version_num")) >= 170000:
+        pytest.skip("PostgreSQL 17 and later cannot build such an index")
+    index = "create table shop.items (n int); create index on shop.items (shop.outer_call(n));"
+    app.both(nested_functions("shop") + index + INSERT)
+    assert bring("shop.items").rows == 1
+
+
+@pytest.mark.parametrize("language", ["sql", "plpgsql"])
+@pytest.mark.parametrize("part", ["shop.items", "shop"])
+def test_a_search_path_that_only_the_client_set_has_a_remedy(app, bring, part, language):
+    app.both(nested_functions("tools", language) + GENERATED + INSERT)
+    app.ask(app.copy, "create database unused template app", "postgres")
+    with pytest.raises(AgentError, match=r"does not exist, in function \S*outer_call.* SET search_path"):
+        bring(part)
+    app.ask(app.copy, "drop database app; alter database unused rename to app", "postgres")
+    app.both("alter function shop.outer_call set search_path = tools")
+    assert bring(part).rows == 1
+
+
+def test_a_superusers_table_does_not_get_the_applications_search_path(app, bring):
+    superusers = "reset role; alter function shop.outer_call owner to admin;"
+    app.both(nested_functions("shop") + superusers + GENERATED + INSERT)
+    with pytest.raises(AgentError, match=r"inner_call.* does not exist"):
+        bring("shop.items")

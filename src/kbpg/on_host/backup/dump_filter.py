@@ -55,6 +55,18 @@ dumped as (
   select oid from pg_namespace where nspname = coalesce(nullif(current_setting('kbpg.schema'), ''), nspname)),
 selected as (select tableoid, * from pg_class where relnamespace in (table dumped))
 """
+_SEARCH_PATH_SETTING = """
+select substr(entry, 13) from pg_db_role_setting, unnest(setconfig) entry
+where starts_with(entry, 'search_path=') and entry <> 'search_path=' and setrole in (0, pg_roles.oid)
+  and setdatabase in (0, (select oid from pg_database where datname = current_database()))
+order by setrole desc, setdatabase desc limit 1
+"""
+# A function may name objects without their schema. So the owner, `pg_roles`, gets its usual search path, preceded by
+# the object's schema and the one that this replaces. The superuser's stays as it is.
+_SET_SEARCH_PATH = f"""
+format('select set_config(''search_path'', %L, true);', concat_ws(', ', 'pg_catalog', {{schema}}::regnamespace,
+  nullif(current_setting('kbpg.origin'), ''), coalesce(({_SEARCH_PATH_SETTING}), '"$user", public'), 'pg_temp'))
+"""
 _CALLS = f"""
 with recursive {_SELECTED}, {owners.SHARED_HIERARCHIES},
 part (class, id, relation, stored) as (
@@ -75,13 +87,13 @@ object (class, id, owner, schema, stored) as (
     where prokind = 'a' or prosqlbody is not null
       or proargdefaults is not null and prolang in (select oid from pg_language where lanpltrusted))
 select format('class %s OID %s', class, id), case when class = 'pg_class'::regclass then id::regclass::text end,
-  format('call pg_temp.kbpg_run_as(%L::regrole, %L::text[], ', owner::regrole, array(
-    with used as (
+  (with used as (
       select refclassid, refobjid, found.* from (
         select class, id
         union select classid, objid from pg_depend where (refclassid, refobjid) = (class, id) and deptype <> 'n'
       ) inline (classid, objid) join pg_depend using (classid, objid),
         pg_identify_object(refclassid, refobjid, 0) found)
+  select format('call pg_temp.kbpg_run_as(%L::regrole, %L::text[], %L::text || ', owner::regrole, array(
     select array[unnest(array['usage', 'create']), 'schema', object.schema::regnamespace::text]
     union select array['usage', 'schema', used.schema] from used where used.schema is not null
     union select array['create', 'schema', stxnamespace::regnamespace::text] from pg_statistic_ext
@@ -96,7 +108,9 @@ select format('class %s OID %s', class, id), case when class = 'pg_class'::regcl
     union select array['select', 'table', confrelid::regclass::text] from pg_constraint
       where (tableoid, oid) = (class, id) and contype = 'f' and has_table_privilege(owner, confrelid, 'select')
     union select array['create', 'tablespace', quote_ident(spcname)]
-      from pg_class join pg_tablespace on pg_tablespace.oid = reltablespace where pg_class.oid = stored))
+      from pg_class join pg_tablespace on pg_tablespace.oid = reltablespace where pg_class.oid = stored),
+    case when exists (select from used where type in ('function', 'operator'))
+      then {_SET_SEARCH_PATH.format(schema="object.schema")} else '' end))
 from object join pg_roles on pg_roles.oid = owner where not rolsuper and object.schema in (table dumped)
 """
 _TABLES = f"""
@@ -105,6 +119,7 @@ select format('class 0 OID %s', loaded.oid), case when not ({_IS_PLAIN}) then wi
   case when {_IS_PLAIN} then format('call pg_temp.kbpg_require_plain(%L::regclass, %s);', loaded.oid::regclass, width)
   else format('call pg_temp.kbpg_run_as(%L::regrole, %L::text[], %L::text);', target.relowner::regrole,
     array(select array['usage', 'schema', unnest(schemas || target.relnamespace)::regnamespace::text]),
+    {_SET_SEARCH_PATH.format(schema="target.relnamespace")} ||
     format('insert into %s %s overriding system value select %s from pg_temp.kbpg_rows_%s',
       target.oid::regclass, '(' || names || ')', casts, width)) end
 from selected loaded join pg_roles on pg_roles.oid = relowner
@@ -144,9 +159,13 @@ class _TableLoad:
 
 
 class DumpFilter:
-    """For the dump of a `schema` in the copy, or with "" of its whole database. It counts `tables` as they pass."""
+    """For the dump of a `schema` in the copy, or with "" of its whole database. It counts `tables` as they pass.
 
-    def __init__(self, copy: Session, schema: str) -> None:
+    `origin` is the quoted name of the schema that its objects came from.
+    """
+
+    def __init__(self, copy: Session, schema: str, origin: str) -> None:
+        copy.execute("select set_config('kbpg.origin', %s, false)", [origin])
         copy.execute("select set_config('kbpg.schema', %s, false)", [schema])
         calls = _fetch_encoded(copy, _CALLS)
         self._calls = {key: call for entry, name, call in calls for key in (entry, name) if key}

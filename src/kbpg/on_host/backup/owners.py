@@ -19,7 +19,7 @@ create temporary table kbpg_gates (owner regrole primary key, gate regclass);
 create function pg_temp.kbpg_execute() returns bigint language plpgsql as $$
 begin
   execute current_setting('kbpg.statement');
-  return nextval('pg_temp.kbpg_executions');
+  return pg_catalog.nextval('pg_temp.kbpg_executions');
 end $$;
 create function pg_temp.kbpg_indexed(int) returns bigint language plpgsql immutable
   as 'begin return pg_temp.kbpg_execute(); end';

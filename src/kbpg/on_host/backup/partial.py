@@ -30,6 +30,8 @@ from kbpg.on_host.protocol import AgentError
 
 _REPORT_FILE = "partial-restore.json"
 """In the copy: what was added to the selection and removed from it, for a load that is repeated."""
+_FAILED_FUNCTION = re.compile(r'SQL function (?!pg_temp|kbpg_)("[^"]+"|[^(]+)')
+"""In an error's context, where PL/pgSQL functions have their arguments."""
 _FAMILY = """
 with recursive family as (
   select {table}::regclass::oid as id union select inhrelid from pg_inherits join family on inhparent = id)
@@ -204,7 +206,7 @@ def load_selection_into_primary(copy: Instance, selection: Selection, primary: s
     if selection.part:
         file = copy.path / _REPORT_FILE
         report = json.loads(file.read_bytes()) if file.exists() else {}  # an older agent wrote none
-        loaded = _load(copy, primary, selection.database, schema=target)
+        loaded = _load(copy, primary, selection.database, target, selection.part)
         missing = loaded.missing + report.get("missing", [])
         return replace(loaded, dependencies=report.get("dependencies", []), missing=missing)
     name = f"{quote_literal(target)}::name"
@@ -220,7 +222,7 @@ def load_selection_into_primary(copy: Instance, selection: Selection, primary: s
     try:
         privileges = copy.execute(_PRIVILEGES.format(target=name), target)
         _execute_on_primary(primary, "postgres", f"{definition.stdout}reset client_encoding;\n{privileges}")
-        return _load(copy, primary, target, schema="")
+        return _load(copy, primary, target, schema="", part="")
     except AgentError:
         with suppress(AgentError):
             _execute_on_primary(
@@ -229,10 +231,10 @@ def load_selection_into_primary(copy: Instance, selection: Selection, primary: s
         raise
 
 
-def _load(copy: Instance, primary: str, database: str, schema: str) -> Loaded:
+def _load(copy: Instance, primary: str, database: str, schema: str, part: str) -> Loaded:
     """Load a schema, or with "" all. Large objects come first, so that no row is restored without its contents."""
     with _sessions(copy, primary, database) as (source, live):
-        dump_filter = DumpFilter(source, schema)
+        dump_filter = DumpFilter(source, schema, _original_schema(source, part))
         objects = large_objects.restore(source, live, schema)
     # Dropping a restored subscription would drop the live one's slot
     options = ["--no-privileges", f"--schema={quote_ident(schema)}"] if schema else ["--no-subscriptions"]
@@ -241,6 +243,14 @@ def _load(copy: Instance, primary: str, database: str, schema: str) -> Loaded:
     return Loaded(
         schema or database, dump_filter.tables, rows, objects.restored, missing=objects.describe_missing()
     )
+
+
+def _original_schema(source: Session, part: str) -> str:
+    """Return the quoted name, or "" for a whole database."""
+    if "." not in part:
+        return quote_ident(part) if part else ""
+    (names,) = source.execute("select parse_ident(%s)", [part]).fetchall()[0]
+    return quote_ident(names[0])
 
 
 def _pipe_dump(dump: list[str], dump_filter: DumpFilter, conninfo: str) -> int:
@@ -269,8 +279,20 @@ def _pipe_dump(dump: list[str], dump_filter: DumpFilter, conninfo: str) -> int:
         if source.returncode not in (0, -signal.SIGPIPE):
             raise AgentError(first_error(_read(dump_log).partition("pg_dump: error: ")[2]))
     if source.returncode or target.returncode or not printed.endswith("COMMIT\n"):
-        raise AgentError(first_error(printed[max(printed.find("psql:"), 0) :]))
+        raise AgentError(_explain_load_error(printed[max(printed.find("psql:"), 0) :]))
     return sum(map(int, re.findall(r"^COPY (\d+)$", printed, re.MULTILINE)))
+
+
+def _explain_load_error(output: str) -> str:
+    error = first_error(output)
+    function = _FAILED_FUNCTION.search(output)
+    if not function or "does not exist" not in error:
+        return error
+    return (
+        f"{error}, in function {function[1]}. If it was dropped, use --database alone. If the function names it "
+        "without its schema, run ALTER FUNCTION … SET search_path = … in the live database; then run kbpg restore "
+        "discard, and repeat the restore with the same statement in --show"
+    )
 
 
 def _read(file: IO[bytes]) -> str:
