@@ -1,5 +1,6 @@
 """Text from a database in another encoding, read through kbpg's own connections."""
 
+import shlex
 import tempfile
 from contextlib import closing, nullcontext
 from pathlib import Path
@@ -16,6 +17,7 @@ from kbpg.common.secret import Secret
 from kbpg.engine.transport.sql import Login
 from kbpg.health import activity
 from kbpg.on_host.migration.rules import SERVER_RULES
+from kbpg.services.prepared_transactions import PREPARED_QUERY, Prepared, rollback_command
 
 pytestmark = pytest.mark.external
 
@@ -83,6 +85,18 @@ def test_a_role_that_was_named_in_another_encoding_is_listed(node, runtime):
     assert ("ren\ufffd",) in activity.query_node(runtime, "db-1", "select rolname from pg_roles")
     ((names,),) = activity.query_node(runtime, "db-1", "select array_agg(rolname::text) from pg_roles")
     assert "ren\ufffd" in names
+
+
+@pytest.mark.parametrize("database", ["app", "latin1"])
+@pytest.mark.parametrize("gid", ["plain", "caf\xe9", "it's \\351 $(x)\n1"])
+def test_the_printed_statement_rolls_a_prepared_transaction_back(node, runtime, database, gid):
+    with connect(node, database) as session:
+        session.execute(f"begin; prepare transaction $gid${gid}$gid$")
+        (row,) = activity.query_node(runtime, "db-1", PREPARED_QUERY)
+        command = rollback_command(Prepared(*row))
+        assert command.isprintable()
+        session.execute(shlex.split(command)[3])
+    assert activity.query_node(runtime, "db-1", PREPARED_QUERY) == []
 
 
 def test_an_upgrade_names_a_prepared_transaction(node):

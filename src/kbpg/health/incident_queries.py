@@ -13,24 +13,6 @@ from kbpg.common.local import load_host_script
 from kbpg.engine.facts import ShellFact
 from kbpg.engine.transport.host import Output
 
-PREPARED_QUERY = """
-select gid, database::text, age(transaction), exists (
-         select from pg_catalog.pg_locks own join pg_catalog.pg_locks held using (virtualtransaction)
-           join pg_catalog.pg_locks w on not w.granted and w.locktype = held.locktype
-            and (w.database, w.relation, w.objid, w.transactionid::text)
-                is not distinct from (held.database, held.relation, held.objid, held.transactionid::text)
-          where own.pid is null and own.transactionid = transaction)
-  from pg_catalog.pg_prepared_xacts order by 3 desc
-"""
-
-
-class Prepared(NamedTuple):
-    gid: str
-    database: str
-    age: int
-    blocks: bool
-
-
 SLOT_HORIZONS_QUERY = """
 select slot_name::text, slot_type = 'logical', coalesce(age(xmin), 0), coalesce(age(catalog_xmin), 0)
   from pg_catalog.pg_replication_slots

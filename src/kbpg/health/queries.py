@@ -44,6 +44,7 @@ from kbpg.services.path_mtu import PathMtuFact
 from kbpg.services.patroni import ConfigFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact
 from kbpg.services.pooled_login import pooled_login
+from kbpg.services.prepared_transactions import PREPARED_QUERY
 from kbpg.services.session_defaults import SESSION_DEFAULTS_QUERY
 from kbpg.services.sessions import SESSIONS_QUERY
 from kbpg.services.sql_facts import RolesFact, RowsFact
@@ -342,7 +343,7 @@ class SqlQueries:
         self.rules = self._on_nodes("rules", _HBA_RULES_SQL)
         self.available = self._on_nodes("available", _PGVECTOR_VERSIONS_SQL)
         self.sessions = self._on_nodes("sessions", SESSIONS_QUERY)
-        self.prepared = self._on_nodes("prepared", incident_queries.PREPARED_QUERY)
+        self.prepared = self._on_nodes("prepared", PREPARED_QUERY)
         self.horizons = self._on_nodes("horizons", incident_queries.SLOT_HORIZONS_QUERY)
         self.old_tables = self._in_each_database("old tables", incident_queries.OLD_TABLES_QUERY)
         self.sequences = self._in_each_database("sequences", incident_queries.SEQUENCES_QUERY)

@@ -10,12 +10,12 @@ from kbpg.health.incident_queries import (
     DiskContentsFact,
     DiskEntry,
     OldTable,
-    Prepared,
     UsedSequence,
 )
 from kbpg.health.queries import DiskUsage
 from kbpg.services.haproxy import DirectUsageFact
 from kbpg.services.patroni import ProbeReport
+from kbpg.services.prepared_transactions import Prepared
 from kbpg.services.sessions import Backend
 
 DATA = "/opt/keybuzz/postgres/data"

@@ -682,6 +682,27 @@ def test_lowering_max_connections_restarts_the_primary_in_place(
     assert (said in found.lines) is (place == "db-2" and setting == "250")
 
 
+@pytest.mark.parametrize("resource", [DynamicConfig, PendingRestart])
+@pytest.mark.parametrize(
+    ("setting", "count", "refused"),
+    [(None, 1, True), (0, 1, True), (1, 2, True), (None, 0, False), (2, 2, False), (5, 5, False)],
+)
+def test_max_prepared_transactions_is_not_lowered_below_their_number(
+    resource: type[DynamicConfig | PendingRestart], setting: int | None, count: int, refused: bool
+) -> None:
+    found = leading("200")
+    found["db-2"][PrimarySettings(CONTEXT).settings.key] = (("max_prepared_transactions", "5"),)
+    key = f"rows:{CONTEXT.superuser_login()}:prepared transactions"
+    found["db-2"][key] = [(f"order-{number}", "shop", 9, False) for number in range(count)]
+    settings = f"postgresql: {{parameters: {{max_prepared_transactions: {setting}}}}}\n" * (
+        setting is not None
+    )
+    there = runtime("db-1", {name: FakeHost(name) for name in found}, found, settings=settings)
+    text = "\n".join(resource(there.context).obstacles(there))
+    assert bool(text) is refused
+    assert ("""psql -c "rollback prepared 'order-0'" -- -v ON_ERROR_STOP=1 -d shop""" in text) is refused
+
+
 def test_primary_restart_has_a_checkpoint_and_a_failover_timeout(
     patroni: Patroni, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,8 +13,8 @@ from kbpg.cluster.assessment.queries import LOCK_WAIT_SECONDS
 from kbpg.health.activity import queue_behind
 from kbpg.health.check import Check, Observation
 from kbpg.health.finding import Severity
-from kbpg.health.incident_queries import Prepared
 from kbpg.health.snapshot import Snapshot
+from kbpg.services.prepared_transactions import PREPARED_ADVICE, Prepared, rollback_command
 from kbpg.services.psql_command import kbpg_psql_command
 from kbpg.services.sessions import Backend, terminate_command
 from kbpg.services.templates import sql_literal
@@ -32,13 +32,6 @@ def prepared_on(snapshot: Snapshot, host: str) -> list[Prepared]:
 
 def _literal(text: str) -> str:
     return sql_literal(text).strip()
-
-
-def rollback_command(prepared: Prepared) -> str:
-    return kbpg_psql_command(f"rollback prepared {_literal(prepared.gid)}", database=prepared.database)
-
-
-PREPARED_ADVICE = "if its transaction manager has committed it elsewhere, use COMMIT PREPARED instead"
 
 
 def _pooled_clients_wait(snapshot: Snapshot) -> bool:
@@ -59,7 +52,7 @@ def check_lock_queues(snapshot: Snapshot) -> Iterable[Observation]:
         if each.pid in blockers and not each.blocked_by
     ]
     heads += [
-        (0, f"prepared transaction {_literal(each.gid)}", rollback_command(each), PREPARED_ADVICE)
+        (0, f"prepared transaction {each.literal}", rollback_command(each), PREPARED_ADVICE)
         for each in (prepared_on(snapshot, host) if 0 in blockers else ())
         if each.blocks
     ]

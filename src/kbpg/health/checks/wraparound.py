@@ -9,9 +9,7 @@ from kbpg.engine.model import CLUSTER
 from kbpg.health.check import NO_SINGLE_PRIMARY, Check, Observation
 from kbpg.health.checks.replication import drop_slot_sql
 from kbpg.health.checks.sessions import (
-    PREPARED_ADVICE,
     prepared_on,
-    rollback_command,
     sessions_on,
 )
 from kbpg.health.finding import Severity
@@ -19,6 +17,7 @@ from kbpg.health.incident_queries import OldTable, UsedSequence
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.cdc import member_slot_name
 from kbpg.on_host.as_owner import as_owner
+from kbpg.services.prepared_transactions import PREPARED_ADVICE, rollback_command
 from kbpg.services.psql_command import kbpg_psql_command
 from kbpg.services.sessions import terminate_command
 from kbpg.services.templates import sql_literal
@@ -42,8 +41,7 @@ class Holder(NamedTuple):
 def _transaction_holders(snapshot: Snapshot, host: str, table: OldTable) -> Iterator[Holder]:
     """Transactions come before snapshots, because every snapshot is as old as the oldest transaction."""
     for prepared in prepared_on(snapshot, host):
-        name = f"prepared transaction {prepared.gid!r} in {prepared.database}"
-        yield Holder(prepared.age, name, rollback_command(prepared), PREPARED_ADVICE)
+        yield Holder(prepared.age, str(prepared), rollback_command(prepared), PREPARED_ADVICE)
     for each in sorted(sessions_on(snapshot, host), key=lambda each: (-each.xid_age, -each.open_seconds)):
         counts = table.is_catalog or each.database == table.database
         age = max(each.xid_age, each.xmin_age * counts, table.age * (each.pid == table.owner))

@@ -11,6 +11,7 @@ from kbpg.cluster.pooler_pause import LeftoverPause, clear_leftover_pause, parse
 from kbpg.cluster.restart import restart_postgresql
 from kbpg.cluster.startup import require_startable
 from kbpg.common.errors import NotConverged
+from kbpg.common.local import format_kbpg_command
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import Change, Impact, Requirement, Resource, Runtime, Undo, Want
@@ -31,6 +32,7 @@ from kbpg.services.patroni import (
     parameters_of,
     primary_from_facts,
 )
+from kbpg.services.prepared_transactions import PREPARED_ADVICE, PREPARED_QUERY, Prepared, rollback_command
 from kbpg.services.raft import rebuild_start_time
 from kbpg.services.running_config import WrittenSecretsFact
 from kbpg.services.sql_facts import RowsFact
@@ -45,6 +47,8 @@ from kbpg.steps.resources.extensions import preloaded_libraries, require_safe_pr
 # the primary first. Patroni follows that: on a replica it starts PostgreSQL with the larger of its configuration and
 # pg_controldata (`effective_configuration`, patroni/postgresql/config.py), and a replica's pg_controldata value
 # decreases only when the primary is restarted as the primary.
+
+LISTED_TRANSACTIONS = 10
 
 
 @dataclass(frozen=True)
@@ -108,6 +112,30 @@ class PrimarySettings:
         except NotKnown:
             return LimitChanges()
         return compare_standby_limits(self.current_values(facts), parameters_of(config))
+
+    def excess_prepared_transactions(self, runtime: Runtime) -> list[str]:
+        """Return the obstacle, if the primary would not start with the inventory's max_prepared_transactions."""
+        name = "max_prepared_transactions"
+        inventory = runtime.context.inventory
+        parameters = inventory.postgresql.parameters
+        shrinks = compare_standby_limits(self.current_values(runtime.facts), parameters).shrinks
+        if inventory.site or name not in shrinks:  # with two sites, no limit is lowered
+            return []
+        primary = primary_from_facts(runtime.facts, self._node, self._hosts)
+        fact = RowsFact(runtime.context.superuser_login(), "prepared transactions", PREPARED_QUERY, live=True)
+        found = [Prepared(*row) for row in runtime.read(fact, primary) or ()]
+        limit = _effective_limit(name, parameters.get(name))
+        if len(found) <= limit:
+            return []
+        kbpg = format_kbpg_command(inventory.path)
+        return [
+            f"PostgreSQL would not start with {name} = {limit}, because {primary} has {len(found)}:",
+            *(
+                f"{each}; to roll it back: {rollback_command(each).replace('{kbpg}', kbpg, 1)}"
+                for each in found[:LISTED_TRANSACTIONS]
+            ),
+            f"hint: keep the setting, or finish each transaction first; {PREPARED_ADVICE}",
+        ]
 
 
 # --- Raft requirements ---
@@ -420,6 +448,9 @@ class DynamicConfig(Resource):
         shrinks = compare_standby_limits(in_force, desired).shrinks & differing
         return Impact.RESTART if shrinks else Impact.SWITCHOVER
 
+    def obstacles(self, runtime: Runtime) -> list[str]:
+        return self._leader.excess_prepared_transactions(runtime)
+
     def fix(self, runtime: Runtime, change: Change) -> None:
         """PATCH the difference, then wait until every node has applied it."""
         names = self._context.db_names
@@ -570,6 +601,9 @@ class PendingRestart(Resource):
         if not is_primary(facts, self._node, facts.here):
             return []
         return sorted(self._leader.pending_limit_changes(facts).shrinks)
+
+    def obstacles(self, runtime: Runtime) -> list[str]:
+        return self._leader.excess_prepared_transactions(runtime)
 
     def failure_hint(self, facts: Facts) -> str | None:
         """Explain a replica's remaining pending restart: `--host` may have excluded the primary."""
