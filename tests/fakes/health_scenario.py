@@ -569,7 +569,7 @@ class Scenario:
             views.session_defaults.key: (),
             views.rules.key: (("host", "all", "all", "192.0.2.11", "scram-sha-256", ""),),
             views.available.key: (("vector", "0.8.1", False),),
-            **{fact.key: () for fact in (views.sessions, views.prepared, views.horizons)},
+            **{fact.key: () for fact in (views.sessions, views.prepared, views.horizons, views.notify_queue)},
             **{fact.key: () for fact in (*views.old_tables, *views.sequences, *views.invalid_indexes)},
             views.versions.key: (("16.11", "0.8.1", "900", SYSTEM_ID, f"{SYSTEM_ID} 16.11/0.8.1@700"),),
             views.plugins.key: (),

@@ -13,6 +13,39 @@ from kbpg.common.local import load_host_script
 from kbpg.engine.facts import ShellFact
 from kbpg.engine.transport.host import Output
 
+NOTIFY_QUEUE_QUERY = """
+with queue as materialized (
+  select pg_notification_queue_usage() as used,
+         coalesce(current_setting('max_notify_queue_pages', true)::bigint, 1048576) * 8192 as capacity),
+backlog as materialized (
+  select used, capacity, (select min((pg_stat_file('pg_notify/' || name, true)).modification)
+                            from pg_ls_dir('pg_notify') as name) as since
+    from queue where used >= 0.25 or used * capacity >= 256 * 1024 * 1024)
+select used, (used * capacity)::bigint, coalesce(extract(epoch from now() - since)::int, 0),
+       array(select pid from pg_catalog.pg_stat_activity where state = 'idle' and wait_event = 'ClientWrite'),
+       array(select pid from pg_catalog.pg_stat_activity
+              where backend_type = 'client backend' and state <> 'idle'
+                and coalesce(xact_start, backend_start) < since + interval '1 s'
+              order by coalesce(xact_start, backend_start) desc)
+  from backlog
+"""
+"""No row unless the backlog is large. PostgreSQL does not show who listens, so the sessions are inferred."""
+
+
+class NotifyBacklog(NamedTuple):
+    """`used` is the fraction of the queue, and `seconds` the age of its oldest notification.
+
+    `not_reading` are the pids that cannot send notifications to their client. A listener in a transaction gets none
+    either: `in_transaction` began before the backlog, and the first of them is closest to its beginning.
+    """
+
+    used: float
+    size: int
+    seconds: int
+    not_reading: list[int]
+    in_transaction: list[int]
+
+
 SLOT_HORIZONS_QUERY = """
 select slot_name::text, slot_type = 'logical', coalesce(age(xmin), 0), coalesce(age(catalog_xmin), 0)
   from pg_catalog.pg_replication_slots

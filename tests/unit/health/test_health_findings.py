@@ -1631,6 +1631,7 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "patroni-outdated",  # in test_patroni_findings.py
         "checksum-failure", "checksum-failure-past",  # in test_checksum_findings.py
         "index-invalid", "path-mtu", "temp-files",  # in test_daily_findings.py
+        "notify-queue",  # in test_incident_findings.py
         "host-slow",  # in test_slow_hosts.py
         "writes-fail", "failover-would-fail", "restart-would-fail",
         "restore-would-fail", "recording-fails",  # in test_promises.py

@@ -9,6 +9,7 @@ from kbpg.health.finding import Severity
 from kbpg.health.incident_queries import (
     DiskContentsFact,
     DiskEntry,
+    NotifyBacklog,
     OldTable,
     UsedSequence,
 )
@@ -133,3 +134,27 @@ def test_a_full_data_volume(scenario, name, is_file, remedy):
     found = only(scenario, "disk-full")
     assert name in found.evidence[0]
     assert remedy in found.remedy
+
+
+@pytest.mark.parametrize(
+    ("not_reading", "in_transaction", "seen", "remedy"),
+    [
+        ([7], [8], "pid 7 (kb_app in keybuzz, shop; active) does not read them", "where pid = 7 and"),
+        ([], [8, 7], "pid 8 (kb_app in keybuzz, shop; active) probably", "where pid = 8 and"),
+        ([99], [], "(12% of the queue)", "kbpg top"),
+    ],
+)
+def test_unread_notifications_name_their_listener(scenario, not_reading, in_transaction, seen, remedy):
+    scenario.report("db-1", scenario.ask.views.sessions, [session(7), session(8)])
+    backlog = NotifyBacklog(0.125, GB, 600, not_reading, in_transaction)
+    scenario.report("db-1", scenario.ask.views.notify_queue, [backlog])
+    found = only(scenario, "notify-queue")
+    assert found.severity is Severity.WARNING
+    assert seen in found.seen
+    assert remedy in found.remedy
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(5, []), (600, [Severity.CRITICAL])])
+def test_a_nearly_full_notification_queue_is_critical_unless_it_is_a_burst(scenario, seconds, expected):
+    scenario.report("db-1", scenario.ask.views.notify_queue, [NotifyBacklog(0.9, 7 * GB, seconds, [], [])])
+    assert [each.severity for each in scenario.diagnose().findings_with_ids("notify-queue")] == expected
