@@ -8,16 +8,18 @@ from types import SimpleNamespace
 
 import pytest
 from tests.fakes.ports import reserved_port
-from tests.fakes.small_cluster import context
+from tests.fakes.small_cluster import context, knowing
 from tests.migration.servers import Node, give_to_server
 
 from kbpg.capabilities.history.statements import read_live_statements
 from kbpg.common.errors import HostError
 from kbpg.common.secret import Secret
+from kbpg.engine.facts import NotKnown
 from kbpg.engine.transport.sql import Login
 from kbpg.health import activity
 from kbpg.on_host.migration.rules import SERVER_RULES
 from kbpg.services.prepared_transactions import PREPARED_QUERY, Prepared, rollback_command
+from kbpg.steps.resources.roles import NoPasswordsInStatStatements
 
 pytestmark = pytest.mark.external
 
@@ -125,3 +127,10 @@ def test_unreadable_statement_statistics_are_explained(node, runtime):
     with connect(node, "sql_ascii") as session:
         session.pgconn.exec_(statement)
     assert read_live_statements(runtime, "db-1")
+
+
+def test_the_check_for_recorded_passwords_explains_unreadable_statistics():
+    resource = NoPasswordsInStatStatements(context())
+    failure = NotKnown('invalid byte sequence for encoding "UTF8": 0xe9 0x27')
+    with pytest.raises(NotKnown, match="SQL_ASCII"):
+        resource.have(knowing({"db-1": {fact.key: failure for fact in resource.facts}}, "db-1"))

@@ -56,6 +56,19 @@ def connection_leak(cluster):
         )
 
 
+@contextmanager
+def stalled_listener(cluster):
+    """There is no alert for it."""
+    with closing(cluster.connect(cluster.proxies[0], 5432, application_name="worker")) as listener:
+        listener.execute("listen jobs")
+        execute(
+            cluster, "select count(pg_notify('jobs', rpad(n::text, 7900))) from generate_series(1, 35000) n"
+        )
+        yield Expected(
+            "notify-queue", f"pid {listener.info.backend_pid} (kb_app in keybuzz, worker; idle", ""
+        )
+
+
 def age_a_table(cluster):
     """Each aborted subtransaction uses up a transaction ID."""
     execute(

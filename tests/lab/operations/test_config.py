@@ -1,12 +1,14 @@
 """Settings with which a service cannot work are refused or rolled back."""
 
 import json
+import re
 
 import pytest
 from tests.lab.commands import run
 from tests.lab.faults import psql
 from tests.lab.harness import DB
 from tests.lab.load import no_client_errors, writing
+from tests.lab.stalls import run_as_printed
 
 NO_HUGE_PAGES = "FATAL:  could not map anonymous shared memory"
 INVALID_SETTINGS = {
@@ -54,6 +56,29 @@ def test_unset_restores_the_default(cluster):
     cluster.json("config", "unset", "work_mem")
     assert cluster.one(host, 5432, "show work_mem") == default
     assert "work_mem" not in cluster.inventory.read_text()
+
+
+@pytest.mark.layout("single")
+def test_a_prepared_transaction_keeps_its_setting_until_it_is_rolled_back(cluster):
+    (host,) = cluster.db
+    cluster.json("config", "set", "max_prepared_transactions=2")
+    psql(cluster, host, "begin; prepare transaction 'order-7'", "keybuzz")
+    started = psql(cluster, host, "select pg_postmaster_start_time()")
+    before = cluster.inventory.read_bytes()
+    named = "prepared transaction 'order-7' in keybuzz"
+
+    refusal = run(cluster, "config", "unset", "max_prepared_transactions", "--yes", code=1).output
+    assert named in refusal
+    assert cluster.inventory.read_bytes() == before
+    cluster.set("postgresql", parameters={"max_prepared_transactions": 0})
+    assert named in cluster.kbpg("plan").output
+    assert named in run(cluster, "apply-all", "--yes", code=1).output
+    cluster.inventory.write_bytes(before)
+    assert psql(cluster, host, "select pg_postmaster_start_time()") == started
+
+    run_as_printed({"remedy": re.search("to roll it back: (.*)", refusal)[1]})
+    cluster.json("config", "unset", "max_prepared_transactions")
+    assert psql(cluster, host, "show max_prepared_transactions") == "0"
 
 
 @pytest.mark.layout("single")

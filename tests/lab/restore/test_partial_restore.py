@@ -57,6 +57,24 @@ def test_an_applications_table_comes_back_with_its_types_and_large_objects(clust
         application.execute(f"drop schema {restored['schema']} cascade")
 
 
+@pytest.mark.keeps_cluster
+def test_a_generated_column_may_call_a_function_without_its_schema(cluster):
+    with cluster.connect(cluster.proxy, 5432) as application:
+        application.execute("""
+create schema nested; set search_path = nested;
+create function twice(n int) returns int language sql immutable as 'select n * 2';
+create function derive(n int) returns int language sql immutable as 'select twice(n)';
+create table items (n int, derived int generated always as (derive(n)) stored);
+insert into items values (21)""")
+        target = cluster.now()
+        application.execute("delete from items")
+
+    schema = cluster.json("restore", "--to", target, "--table", "nested.items")["schema"]
+
+    assert cluster.sql(f"select derived from {schema}.items") == 42  # noqa: S608
+    cluster.sql(f"drop schema {schema}, nested cascade")
+
+
 def test_the_copy_runs_no_subscription(cluster):
     """It would consume changes from the publisher's slot, and the live subscriber would never get them."""
     table, primary = cluster.create_table(), cluster.leader()
