@@ -66,7 +66,7 @@ def run_maintenance(options: Options, console: Console, window: Window | None) -
 
 
 def _run_tasks(run: WindowRun) -> None:
-    """Stop at the first error that is not contained, and put the result into the run's record."""
+    """Put the result into the run's record. After an error that is not contained, only certificates are renewed."""
     record = run.record
     errors: list[Exception] = []
     remaining = [task for task in run.schedule.ordered_tasks if task not in record.finished_tasks]
@@ -74,16 +74,17 @@ def _run_tasks(run: WindowRun) -> None:
     if "images" in remaining:
         work.insert(0, ("images", partial(roll_back_interrupted_update, run)))
     for task, action in work:
+        if task != "certificates" and not all(isinstance(each, ContainedFailure) for each in errors):
+            break
         try:
             action()
         except Exception as error:  # noqa: BLE001 (an unrecorded failure would be repeated, and raise no alert)
             errors.append(error)
             text = "\n".join(to_user_error(error).lines())
             record.reason += run.options.mask_secrets(f"{task}: {text}").splitlines()
-            if not isinstance(error, ContainedFailure):
-                break
     if errors:
-        record.result = Result.SKIPPED if isinstance(errors[0], Postponed | LockTaken) else Result.FAILED
+        is_skipped = all(isinstance(each, Postponed | LockTaken) for each in errors)
+        record.result = Result.SKIPPED if is_skipped else Result.FAILED
     else:
         record.result = Result.DONE
 
