@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 from kbpg.capabilities.backup.services.restore_state import pending_restore
 from kbpg.cli.session import Session
 from kbpg.cli.session.unfinished import find_unfinished_on_controller
 from kbpg.cluster.assessment.verdict import ClusterVerdict
-from kbpg.cluster.records.snapshot import changed_keys
+from kbpg.cluster.records.keeper import Records
+from kbpg.cluster.records.snapshot import Settings, changed_keys
 from kbpg.common.errors import Refused
 from kbpg.common.local import format_kbpg_command
 from kbpg.common.wait import Poll
@@ -30,6 +32,12 @@ OPERATION_FILES = {
     "a rebuild of Raft": RAFT_REBUILD_STATE,
 }
 RUNNING_BACKUPS = "select pid from pg_stat_activity where application_name = 'pgBackRest [backup]'"
+CERTIFICATE_KEYS = re.compile(
+    r"(tls|ports|db|proxies|site|consensus|external_etcd)\b.*"
+    r"|cluster\.(name|namespace|base_dir|load_balancer|virtual_ip|proxy_listen)"
+    r"|monitoring|pgbouncer\.processes|backup\.stream_wal|backup\.repositories\[host\].*"
+)
+"""The settings that decide which certificates exist, which names they have, and where services present them."""
 
 
 def _command(session: Session, *words: str) -> str:
@@ -73,16 +81,45 @@ def require_healthy(session: Session, seconds: float, heed_stop: Callable[[], No
     )
 
 
-def require_applied_inventory(session: Session) -> None:
-    records = session.records
-    if records is None or not records.record.revisions:
+def _require_records(session: Session) -> Records:
+    if session.records is None or not session.records.record.revisions:
         raise Refused("the hosts have no record of an applied inventory", hint=_command(session, "apply-all"))
+    return session.records
+
+
+def require_applied_inventory(session: Session) -> None:
+    records = _require_records(session)
     if keys := changed_keys(records.record.revisions[-1].settings, records.snapshot.settings):
         raise Refused(
             f"{session.context.inventory.path} differs from the inventory that was applied last",
             detail=keys[:MAX_LISTED_DIFFERENCES],
             hint=f"apply it or update it; {_command(session, 'inventory', 'diff')} shows the differences",
         )
+
+
+def _changed_certificate_keys(records: Records, earlier: Settings) -> list[str]:
+    return list(filter(CERTIFICATE_KEYS.fullmatch, changed_keys(earlier, records.snapshot.settings)))
+
+
+def require_applied_certificate_settings(session: Session) -> None:
+    records = _require_records(session)
+    if keys := _changed_certificate_keys(records, records.record.revisions[-1].settings):
+        raise Refused(
+            f"{session.context.inventory.path} has an unapplied change that affects the certificates",
+            detail=keys[:MAX_LISTED_DIFFERENCES],
+            hint=f"apply it or undo it; {_command(session, 'inventory', 'diff')} shows the differences",
+        )
+
+
+def require_no_half_applied_certificate_settings(session: Session) -> None:
+    """If they have changed since the last complete run, only an empty plan shows that they are in effect."""
+    records = _require_records(session)
+    for revision in reversed(records.record.revisions):
+        if _changed_certificate_keys(records, revision.settings):
+            require_empty_plan(session)
+            return
+        if revision.result == "applied":
+            return
 
 
 def require_empty_plan(session: Session) -> None:

@@ -7,45 +7,54 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 
-from kbpg.capabilities.maintenance import packages, readiness
+from kbpg.capabilities.maintenance import certificates, packages, readiness
 from kbpg.capabilities.maintenance.host_updates import reboot_reason, runs_controller
+from kbpg.capabilities.maintenance.presented_certificates import find_stale_services
 from kbpg.capabilities.maintenance.window_run import (
     ContainedFailure,
     Postponed,
     WindowRun,
     postponing_on_error,
 )
-from kbpg.cli.output import StepPrinter, format_failed_outcomes
+from kbpg.cli.output import StepPrinter
 from kbpg.cli.session import Session
 from kbpg.cli.session_setup import runtime_for_session
 from kbpg.common.errors import NotConverged
 from kbpg.common.local import format_kbpg_command
 from kbpg.credentials.renewal import all_leaves, due_certificates, renew_due_certificates
-from kbpg.engine.compare import ProgressListener, Report
-from kbpg.engine.model import Runtime, Status
-from kbpg.engine.run import Run
+from kbpg.engine.model import Runtime
 from kbpg.engine.transport.reconnecting import ReconnectingHosts, connect_one
 from kbpg.inventory.maintenance import Task
 from kbpg.operations import image_update, reboot
 from kbpg.services.installed_certificates import RENEWED_STATE
-from kbpg.steps.rotation import certificate_steps
+
+RELOAD_TIMEOUT = 30.0
+"""Seconds for a reloaded service to present its new certificate."""
 
 
 def renew_certificates(run: WindowRun) -> None:
-    with run.locked_session() as session:
-        due = due_certificates(session.context.pki, datetime.now(UTC))
-        if not due:
+    """This works while other changes are pending, and also finishes an interrupted renewal."""
+    with run.locked_session(readiness.require_applied_certificate_settings) as session:
+        pki = session.context.pki
+        now = datetime.now(UTC)
+        due = due_certificates(pki, now)
+        if due:
+            pki = renew_due_certificates(pki, session.context.inventory.pki_path, now)
+        if not pki.renewed:
             return
-        run.begin_change(session)
         runtime = runtime_for_session(session, run.console)
-        report = _apply_renewed_certificates(runtime, StepPrinter(run.console))
-    if failures := report.outcomes_with_status(Status.FAILED):
-        raise NotConverged(
-            "could not install the renewed certificates",
-            detail=[line.text for line in format_failed_outcomes(failures)],
-            hint=format_kbpg_command(run.options.inventory_path, "apply-all"),
-        )
-    run.record.changes.append(f"renewed the certificates of {', '.join(due)}")
+        runtime = replace(runtime, context=replace(runtime.context, pki=pki))
+        with postponing_on_error():
+            files = certificates.find_outdated_files(runtime)
+            if not (due or files or find_stale_services(runtime)):
+                return
+            readiness.require_no_half_applied_certificate_settings(session)
+            run.require_time()
+            run.save(session)
+        _install_certificates(runtime, files)
+    run.record.changes.append(
+        f"renewed the certificates of {', '.join(due)}" if due else "finished the renewal of the certificates"
+    )
     run.verify_health()
 
 
@@ -165,14 +174,29 @@ TASK_FUNCTIONS: Mapping[Task, Callable[[WindowRun], None]] = {
 }
 
 
-def _apply_renewed_certificates(runtime: Runtime, listener: ProgressListener) -> Report:
-    """The hosts record the certificates first, so that any controller's apply-all finishes an interrupted renewal.
-
-    This applies whole steps, so the hosts must match the inventory. No local file changes. Raises `KbpgError`.
-    """
-    pki = renew_due_certificates(runtime.context.pki, runtime.context.inventory.pki_path, datetime.now(UTC))
-    context = replace(runtime.context, pki=pki)
-    bundle = "".join(leaf.certificate.decode() for leaf in all_leaves(pki).values())
+def _install_certificates(runtime: Runtime, files: Sequence[certificates.PlacedFile]) -> None:
+    """The hosts record the certificates first, so that any controller can finish an interrupted renewal."""
+    context = runtime.context
+    bundle = "".join(leaf.certificate.decode() for leaf in all_leaves(context.pki).values())
     for host in runtime.hosts.values():
         RENEWED_STATE.write(context, host, bundle)
-    return Run(context, runtime.hosts, runtime.controller, listener).apply(certificate_steps(context))
+    certificates.write_files(runtime, files)
+    left_out = certificates.reload_services(runtime, find_stale_services(runtime))
+    for _ in runtime.poll(RELOAD_TIMEOUT):
+        stale = find_stale_services(runtime)
+        failed = [service for service in stale if service not in left_out]
+        if not failed:
+            break
+    hint = format_kbpg_command(context.inventory.path, "apply-all")
+    if failed:
+        raise NotConverged(
+            "these services do not present their renewed certificate",
+            detail=list(map(str, failed)),
+            hint=hint,
+        )
+    if stale:
+        raise Postponed(
+            "these services keep their old certificate, because a reload would also activate an unfinished change",
+            detail=list(map(str, stale)),
+            hint=hint,
+        )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -34,6 +34,8 @@ SETTLE_SECONDS = 60.0
 
 CHECK_NEEDS = Needs(Access.PLAN, runs_despite={Situation.UNREACHABLE_HOST, Situation.UPGRADE})
 WORK_NEEDS = Needs(Access.CONFIGURE, runs_despite={Situation.STANDBY_SITE}, effects={Effect.PAUSES_CLIENTS})
+
+InventoryCheck = Callable[[Session], None]
 
 
 class Postponed(Refused):
@@ -78,36 +80,42 @@ class WindowRun:
     stop_requested: bool = False
 
     @contextmanager
-    def locked_session(self) -> Iterator[Session]:
+    def locked_session(
+        self, check_inventory: InventoryCheck = readiness.require_applied_inventory
+    ) -> Iterator[Session]:
         """Lock the hosts if work may start, or raise `Postponed`.
 
         An unhealthy cluster is not locked, because someone may be about to repair it.
         """
         self.require_time()
-        with self.checking_session() as reading:
+        with self.checking_session(check_inventory) as reading:
             self.require_ready(reading)
-        with self.working_session() as session:
+        with self.working_session(check_inventory) as session:
             yield session
 
     @contextmanager
-    def checking_session(self) -> Iterator[Session]:
+    def checking_session(
+        self, check_inventory: InventoryCheck = readiness.require_applied_inventory
+    ) -> Iterator[Session]:
         """It has no lock, and every error in it becomes `Postponed`."""
         with (
             postponing_on_error(),
             open_session_with_spinner(self.options, self.console, COMMAND, CHECK_NEEDS) as session,
         ):
-            readiness.require_applied_inventory(session)
+            check_inventory(session)
             yield session
 
     @contextmanager
-    def working_session(self) -> Iterator[Session]:
+    def working_session(
+        self, check_inventory: InventoryCheck = readiness.require_applied_inventory
+    ) -> Iterator[Session]:
         """Lock the hosts, whatever the cluster's health. Raises `Postponed`."""
         with ExitStack() as stack:
             with postponing_on_error():
                 session = stack.enter_context(
                     open_session_with_spinner(self.options, self.console, COMMAND, WORK_NEEDS)
                 )
-                readiness.require_applied_inventory(session)  # each session reads the file again
+                check_inventory(session)  # each session reads the file again
             yield session
 
     def begin_change(self, session: Session) -> None:

@@ -7,12 +7,13 @@ import json
 import re
 import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
 from kbpg.common.errors import CommandFailed, HostError, NotConverged
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, ShellFact
+from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact
 from kbpg.engine.model import (
     ABSENT,
     Absent,
@@ -28,7 +29,7 @@ from kbpg.engine.model import (
 from kbpg.engine.transport.host import Output
 from kbpg.inventory.document import format_exact_size
 from kbpg.on_host.log_parsing.formats import lines_without_client_text
-from kbpg.services.docker import LABEL_INPUTS, LABEL_SPEC, ContainersFact
+from kbpg.services.docker import LABEL_INPUTS, LABEL_SPEC, ContainersFact, is_container_running
 from kbpg.services.files import FileFact
 from kbpg.services.layout import CONTAINER_UID, OWNER, host_paths
 from kbpg.services.machine import UNLIMITED, System, SystemFact, read_system_info
@@ -618,6 +619,26 @@ class LoadedConfiguration(Resource):
         self._reload(runtime)
         running = self._container_id(facts) or ""
         runtime.host.write(self.config.marker, self.config.marker_content(running), owner="0:0", mode=0o600)
+
+    def may_have_unloaded_files(self, facts: Facts) -> bool:
+        """Return whether files may have been written since the last reload."""
+        return facts.get_or_none(self._marker) is None
+
+    def load_certificate(self, runtime: Runtime, *, is_stale: bool) -> None:
+        """Reload a running container if its marker is behind, or if it `is_stale`: it presents an old certificate.
+
+        While another file is out of date, the marker is left as it is.
+        """
+        facts = runtime.facts
+        if not is_container_running(facts.get_or_none(self._containers), self.config.container):
+            return
+        with suppress(NotKnown):  # another file could not be compared
+            change = Change(self.have(facts), self.want(facts))
+            if change.have != change.want:
+                self.fix(runtime, change)
+                return
+        if is_stale:
+            self._reload(runtime)
 
     def prepare_undo(self, runtime: Runtime, change: Change) -> Undo | None:
         return self._again
