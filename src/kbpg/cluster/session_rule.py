@@ -64,7 +64,7 @@ def _is_standby_site(runtime: Runtime) -> bool:
     if not runtime.context.inventory.site:
         return False
     nodes = read_nodes(runtime, runtime.context.db_names).values()
-    return all(node.is_standby_leader or not node.is_primary for node in nodes)
+    return all(node.is_standby_leader for node in nodes if node.is_primary)
 
 
 class SessionRule:

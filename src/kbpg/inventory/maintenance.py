@@ -98,6 +98,10 @@ class Maintenance(Section):
     tasks: Annotated[tuple[Task, ...], Field(strict=False), _OneOrMore] = Field(
         TASKS, description="what kbpg does in a window; required without failover or a second proxy"
     )
+    cut_transactions: bool = Field(
+        False,
+        description="whether a restart terminates long transactions, instead of waiting for the window's end",
+    )
 
     @property
     def ordered_tasks(self) -> list[Task]:

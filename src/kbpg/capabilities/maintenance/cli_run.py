@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 
@@ -20,7 +21,7 @@ from kbpg.capabilities.maintenance.window_run import (
 )
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.session_setup import open_session_with_spinner
-from kbpg.common.errors import Exit
+from kbpg.common.errors import Exit, LongTransactions
 from kbpg.engine.lock import LockTaken, to_user_error
 from kbpg.engine.needs import READ_FOR_DIAGNOSIS
 from kbpg.engine.options import Options
@@ -51,6 +52,8 @@ def run_maintenance(options: Options, console: Console, window: Window | None) -
             return EXIT_CODES[earlier.result]
         record.finished_tasks = earlier.finished_tasks
         record.changes = earlier.changes
+    options = replace(options, cut_transactions=options.cut_transactions or state.schedule.cut_transactions)
+    options = options.continued_by("maintenance", "run", "--now")
     run = WindowRun(options, console, state.schedule, window, record)
     with _stopping_on_sigterm(run):
         _run_tasks(run)
@@ -83,7 +86,7 @@ def _run_tasks(run: WindowRun) -> None:
             text = "\n".join(to_user_error(error).lines())
             record.reason += run.options.mask_secrets(f"{task}: {text}").splitlines()
     if errors:
-        is_skipped = all(isinstance(each, Postponed | LockTaken) for each in errors)
+        is_skipped = all(isinstance(each, Postponed | LockTaken | LongTransactions) for each in errors)
         record.result = Result.SKIPPED if is_skipped else Result.FAILED
     else:
         record.result = Result.DONE
@@ -91,8 +94,14 @@ def _run_tasks(run: WindowRun) -> None:
 
 def _run_task(run: WindowRun, task: Task) -> None:
     run.console.log_line(f"maintenance: {task}", Style.TITLE)
-    TASK_FUNCTIONS[task](run)
-    run.record.finished_tasks.append(task)
+    while task not in run.record.finished_tasks:
+        try:
+            TASK_FUNCTIONS[task](run)
+            run.record.finished_tasks.append(task)
+        except LongTransactions as error:
+            if not run.await_short_transactions(error):
+                error.hint = f"{error.hint}; maintenance.cut_transactions does that in every window"
+                raise
 
 
 @contextmanager

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from kbpg.capabilities.maintenance.host_updates import may_interrupt_services, pending_packages
+from kbpg.cluster.replicas import find_primary
 from kbpg.common.errors import HostError
 from kbpg.common.parallel import parallel_map
 from kbpg.engine.lock import HostLocks
-from kbpg.engine.model import Impact, Runtime
+from kbpg.engine.model import Impact, Interruption, Runtime
 from kbpg.operations import package_setup
 from kbpg.services.machine import read_system_info
 from kbpg.steps.resources import system
@@ -29,6 +30,11 @@ def find_upgradable_hosts(runtime: Runtime) -> list[str]:
 
     names = runtime.context.host_names
     return [name for name, is_due in zip(names, parallel_map(has_upgrades, names), strict=True) if is_due]
+
+
+def interruption_by_upgrades(runtime: Runtime) -> Interruption:
+    primary = runtime.hosts[find_primary(runtime)]
+    return Interruption(primary=may_interrupt_services(pending_packages(primary)))
 
 
 def upgrade_host(runtime: Runtime, locks: HostLocks) -> list[str]:

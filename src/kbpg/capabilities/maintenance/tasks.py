@@ -19,7 +19,8 @@ from kbpg.capabilities.maintenance.window_run import (
 from kbpg.cli.output import StepPrinter
 from kbpg.cli.session import Session
 from kbpg.cli.session_setup import runtime_for_session
-from kbpg.common.errors import NotConverged
+from kbpg.cluster.session_rule import require_short_transactions
+from kbpg.common.errors import LongTransactions, NotConverged
 from kbpg.common.local import format_kbpg_command
 from kbpg.credentials.renewal import all_leaves, due_certificates, renew_due_certificates
 from kbpg.engine.model import Runtime
@@ -114,6 +115,8 @@ def update_images(run: WindowRun) -> None:
             )
     if update.outcome is image_update.Outcome.FAILED and update.updated:
         run.verify_health()  # only some images could be built
+    if isinstance(update.error, LongTransactions):
+        raise update.error
     if update.error and session.records.record.images.unfinished is None:
         raise ContainedFailure(update.error.message, detail=update.error.detail, hint=update.error.hint)
     if problem := update.error or obstacle:
@@ -127,7 +130,9 @@ def upgrade_packages(run: WindowRun) -> None:
         return f"upgraded {', '.join(packages.upgrade_host(runtime, session.locks))}"
 
     with run.locked_session() as session, session.locks.yielding():
-        due = packages.find_upgradable_hosts(runtime_for_session(session, run.console))
+        runtime = runtime_for_session(session, run.console)
+        due = packages.find_upgradable_hosts(runtime)
+        require_short_transactions(runtime, packages.interruption_by_upgrades(runtime))
     _change_one_host_at_a_time(run, due, upgrade)
 
 
@@ -141,7 +146,10 @@ def reboot_hosts(run: WindowRun) -> None:
     with run.locked_session() as session:
         due = {name: reason for name, host in session.hosts.items() if (reason := reboot_reason(host))}
         own = next((name for name in due if runs_controller(session.hosts[name], session.controller)), None)
-    _change_one_host_at_a_time(run, [name for name in due if name != own], reboot_host)
+        others = [name for name in due if name != own]
+        runtime = runtime_for_session(session, run.console)
+        require_short_transactions(runtime, reboot.interruption_by_reboots(runtime, others))
+    _change_one_host_at_a_time(run, others, reboot_host)
     if own:
         raise Postponed(
             f"{own} needs a reboot, but kbpg runs on it and could not check the result",

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from kbpg.capabilities.maintenance import readiness
@@ -15,12 +16,16 @@ from kbpg.capabilities.maintenance.state import (
     newest_state,
     write_state,
 )
-from kbpg.cli.console import Console, Style
+from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.session import Session
 from kbpg.cli.session_setup import open_session_with_spinner
-from kbpg.common.errors import HostError, KbpgError, Refused
+from kbpg.cluster.session_rule import require_short_transactions
+from kbpg.common.errors import HostError, KbpgError, LongTransactions, Refused
 from kbpg.common.local import format_kbpg_command
 from kbpg.common.parallel import parallel_map
+from kbpg.common.wait import Poll
+from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.model import STOPS_PRIMARY
 from kbpg.engine.needs import Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
 from kbpg.engine.transport.host import Writer
@@ -141,6 +146,21 @@ class WindowRun:
                 f"too little time is left in the window, which ends {self.schedule.format_time(self.window.end)}",
                 hint="if this happens again, raise maintenance.duration",
             )
+
+    def await_short_transactions(self, refusal: LongTransactions) -> bool:
+        """Wait without the lock, and return whether they have ended while the window still has time."""
+        if self.window is None:
+            return False
+        self.console.log([Line(text, Style.WARNING) for text in (refusal.message, *refusal.detail)])
+        self.console.log_line(f"trying again until {self.schedule.format_time(self.window.cutoff)}")
+        with suppress(Postponed):
+            for _ in Poll(math.inf, readiness.HEALTH_INTERVAL):
+                self.require_time()
+                with self.checking_session() as session, suppress(LongTransactions):
+                    runtime = make_cluster_runtime(session.context, session.hosts, session.controller)
+                    require_short_transactions(replace(runtime, heed=self.heed_stop), STOPS_PRIMARY)
+                    return True
+        return False
 
     def verify_health(self) -> None:
         """Raises `KbpgError`, which fails the run, if the cluster is not healthy after a change."""

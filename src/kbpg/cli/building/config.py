@@ -299,7 +299,8 @@ class _SettingsUpdate:
         if in_the_way:
             self._console.stop_spinner()
             self._console.log([*output.format_failed_outcomes(in_the_way), Line()])
-            hint = f"fix them first: {suggested_command(self._new, 'diagnose')}"
+            has_hint = any(line.startswith("hint: ") for each in in_the_way for line in each.lines)
+            hint = None if has_hint else f"fix them first: {suggested_command(self._new, 'diagnose')}"
             raise Refused("nothing was changed: the cluster has problems that block this change", hint=hint)
 
     def _create_run(self, context: Context, *, quiet: bool = False) -> Run:
