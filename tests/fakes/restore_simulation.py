@@ -70,7 +70,7 @@ class RestoreSimulation(Simulation):
         }
         for name, function in functions.items():
             patch_restore(monkeypatch, name, self.action(function))
-        monkeypatch.setattr(restore, "pause_clients", self.pause_clients)
+        monkeypatch.setattr(restore, "pause_for_restore", self.pause_clients)
         monkeypatch.setattr(agent_host, "settings", lambda: SETTINGS)
         self.simulate(restore, "checkpoint", "wake_patroni_while_paused")
         self.simulate(restore_stop, "wake_patroni")

@@ -9,7 +9,7 @@ import contextlib
 import functools
 import re
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
@@ -24,7 +24,6 @@ from tests.fakes.small_cluster import DATABASES, HOSTS, PROXIES
 
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.session import Session, read_context
-from kbpg.cluster import pooler_pause
 from kbpg.common.secret import Secret
 from kbpg.credentials import certificate_store, scram
 from kbpg.credentials.certificates.loading import pki_for_inventory
@@ -40,7 +39,9 @@ from kbpg.engine.transport.sql import Login
 from kbpg.inventory.load import load as load_inventory
 from kbpg.operations import password_verification, raft_password
 from kbpg.services import pgbouncer, raft, templates
+from kbpg.services.client_sessions import SessionRow, SessionRowsFact
 from kbpg.services.data_directory import DataFact
+from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.layout import POOLER_USER, host_paths
 from kbpg.services.machine import DiskFact
 from kbpg.services.running_config import PatroniInUseFact, WrittenSecretsFact
@@ -73,7 +74,7 @@ class Scenario:
     passwords that those services have loaded.
 
     `restarts` are the db hosts whose container was restarted, each with the members that then formed a Raft quorum
-    with the leader.
+    with the leader. `sessions` returns those on the primary.
     """
 
     directory: Path
@@ -91,6 +92,7 @@ class Scenario:
     kill: tuple[int, str] | None = None
     counting: bool = False
     is_standby: bool = False
+    sessions: Callable[[], Sequence[SessionRow]] = tuple
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     @property
@@ -217,6 +219,8 @@ class Connection:
                 (name, True, *special.get(name, (False, False)), verifier, True)
                 for name, verifier in scenario.roles.items()
             ]
+        if text.strip() == SessionRowsFact.query.strip():
+            return list(scenario.sessions()) if self.host == scenario.leader else []
         if "rolconnlimit" in text:
             return [(name, -1, False, False, False, True, []) for name in scenario.roles]
         if found := ALTERED.search(text):
@@ -231,7 +235,7 @@ class Connection:
             return [(self.host != scenario.leader,)]
         elif "inet_server_addr" in text:
             return [(ADDRESSES[scenario.leader],)]
-        elif text == "SHOW CONFIG":
+        elif text in ("SHOW CONFIG", "SHOW SERVERS"):
             return []
         elif text == "SHOW POOLS":
             columns = ("database", "user", "cl_active", "cl_waiting", "sv_login")
@@ -400,6 +404,7 @@ def build(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Scenario:
         scenario.hosts[name] = host
         host.answers[PatroniInUseFact] = lambda host, fact: in_use(host)
         host.answers[WrittenSecretsFact] = lambda host, fact: written(host)
+        host.answers[HaproxyFact] = lambda host, fact: Output(1, "", "HAProxy is not simulated")
         host.answers[DiskFact] = lambda host, fact: Output(
             0, f"{fact.path}\n1000000 4096 1000 2000 xfs\nrw\n", ""
         )
@@ -488,7 +493,6 @@ def _instead(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.01)
     for deadline in ("POLL_INTERVAL", "RESPONSE_TIMEOUT", "READY_TIMEOUT", "REJOIN_TIMEOUT"):
         monkeypatch.setattr(raft_password, deadline, 0.01 if deadline == "POLL_INTERVAL" else 0.1)
-    monkeypatch.setattr(pooler_pause, "await_no_long_transactions", lambda *_: None)
     monkeypatch.setattr(rolling, "LISTEN_DEADLINE", 0.0)
     monkeypatch.setattr(password_verification, "RELOAD_MARGIN", -100.0)  # nothing changes by waiting here
     monkeypatch.setattr("kbpg.cli.session_setup.open_session", opened)

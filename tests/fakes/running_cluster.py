@@ -22,6 +22,7 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.transport import rest, sql
 from kbpg.engine.transport.host import Output
 from kbpg.services import pgbouncer
+from kbpg.services.client_sessions import SessionRowsFact
 from kbpg.services.patroni import NodeFact, StreamingReplica
 from kbpg.services.sql_facts import RowsFact
 
@@ -33,7 +34,7 @@ class RunningCluster:
     """db-1 is the primary at first. `health` has the facts, unless a host has its own `answers` for them.
 
     `events` are the requests to Patroni and PgBouncer. Writes through the `unwritable` proxies fail, and the
-    `broken_consoles` do not resume.
+    `broken_consoles` do not resume. `sessions` returns those on the primary.
     """
 
     def __init__(self, monkeypatch, clock):
@@ -43,6 +44,7 @@ class RunningCluster:
         self.health = Scenario(INVENTORY)
         self.primary = "db-1"
         self.events = []
+        self.sessions = tuple
         self.unwritable = set()
         self.broken_consoles = set()
         self._clock = clock
@@ -78,6 +80,8 @@ class RunningCluster:
                     StreamingReplica(each, "streaming", "quorum") for each in replicas if is_primary
                 ),
             )
+        if isinstance(fact, SessionRowsFact):
+            return list(self.sessions()) if name == self.primary else []
         if isinstance(fact, PortFact):
             return True
         if isinstance(fact, ServersFact):

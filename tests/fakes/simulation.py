@@ -105,12 +105,12 @@ class Simulation:
         invoke(line, Options(yes=True, capabilities=CAPABILITIES))
 
     @contextmanager
-    def pause_clients(self, *_):
+    def pause_clients(self, *_, **__):
         """Clients also resume after a kill, which is the work of the pause guards."""
         self.clients_paused = True
         resume = self.action(lambda *_: setattr(self, "clients_paused", False))
         try:
-            yield SimpleNamespace(each=PROXIES, since=0.0, problems={}, resume_clients=resume)
+            yield SimpleNamespace(each=PROXIES, since=0.0, ends=20.0, problems={}, resume_clients=resume)
         finally:
             self.clients_paused = False
 

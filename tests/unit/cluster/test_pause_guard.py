@@ -74,6 +74,7 @@ class Shell:
         self,
         *,
         limit: int = 8,
+        hold: int = 600,
         silence: str = "600",
         leaving: str = "db-2",
         persistence: str = "60",
@@ -90,6 +91,7 @@ class Shell:
             "switchover from a to b",
             persistence,
             patience,
+            str(hold),
         )
         self.process = subprocess.Popen(
             ["setsid", "--wait", "sh", "-c", pooler_pause._GUARD_SCRIPT, "kbpg-guard", *words],
@@ -187,7 +189,7 @@ def test_failed_resume_is_retried_until_it_succeeds(shell: Shell) -> None:
     )
     assert len(lines) == 3
     assert not left(shell).was_resumed
-    assert not left(shell).may_still_be_active(time.time())
+    assert not left(shell).may_still_be_active(context(), time.time())
     shell.broken.unlink()
     assert shell.end() == 0
     assert not shell.note.exists()
@@ -387,9 +389,9 @@ def test_state_file_path_and_parsing() -> None:
         (("something else",), False),
     ],
 )
-def test_whether_a_leftover_pause_may_still_be_active(lines: tuple[str, ...], lasts: bool) -> None:
+def test_whether_a_leftover_pause_may_still_be_active(context(), lines: tuple[str, ...], lasts: bool) -> None:
     now = 1795449602.0  # 2026-11-23 16:00:02 UTC
-    assert LeftoverPause(lines).may_still_be_active(now) is lasts
+    assert LeftoverPause(lines).may_still_be_active(context(), now) is lasts
 
 
 @pytest.mark.external

@@ -11,7 +11,7 @@ from tests.fakes.small_cluster import context
 from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.cluster import shutdown
-from kbpg.cluster.pooler_pause import PAUSE_EXTENSION
+from kbpg.cluster.pooler_pause import PAUSE_EXTENSION, PoolerPause
 from kbpg.common.errors import Refused
 from kbpg.engine.transport.host import Output
 from kbpg.operations import raft_password
@@ -48,6 +48,15 @@ def runtime(primary=None, query_wait_timeout=60):
     return Mock(context=context(settings), hosts={"db-1": primary})
 
 
+def paused_clients(seconds=0):
+    """Return a pause without proxies that has been held for that long."""
+    clients = PoolerPause(runtime(), [], "a switchover")
+    clients.since = time.monotonic() - seconds
+    clients.ends = clients.since + 20
+    clients.extend = Mock(wraps=clients.extend)
+    return clients
+
+
 @pytest.fixture(autouse=True)
 def _sample_quickly(monkeypatch):
     for module in (shutdown, checkpointer):
@@ -74,7 +83,7 @@ def test_a_long_wait_is_refused_until_the_hint_is_followed(monkeypatch, seconds)
 
 def test_the_guards_and_the_canary_learn_the_expected_wait_in_advance():
     there = runtime(Primary(pages=0))
-    clients = Mock(since=time.monotonic())
+    clients = paused_clients()
     with shutdown.PauseDeadline(there, "db-1", clients, 31) as deadline:
         extension = clients.extend.call_count * PAUSE_EXTENSION
     assert extension >= 31
@@ -89,7 +98,7 @@ def test_the_guards_and_the_canary_learn_the_expected_wait_in_advance():
 )
 def test_only_progress_of_the_shutdown_extends_the_pause(pages, awaited, is_extended):
     primary = Primary(pages, awaited)
-    clients = Mock(since=time.monotonic() - 19)
+    clients = paused_clients(seconds=19)
     with shutdown.PauseDeadline(runtime(primary), "db-1", clients, 0.1):
         until(lambda: primary.samples > 3, "some samples")
     assert clients.extend.called == is_extended
@@ -121,9 +130,8 @@ def test_a_raft_password_rotation_extends_the_pause(monkeypatch, seconds, is_ext
     resume = Mock(return_value=("db-1", "resumed"))
     monkeypatch.setattr(raft_password, "_await_primary_and_resume_clients", resume)
     monkeypatch.setattr(raft_password, "checkpoint", lambda *_: seconds)
-    clients = raft_password.pause_clients().__enter__()
-    clients.since = time.monotonic()
+    clients = raft_password.pause_clients().__enter__.return_value = paused_clients()
     there = runtime(Primary(pages=0))
-    raft_password._restart_primary_with_new_password(there, Mock(new=()), "db-1", Mock(), Mock(), there)
+    raft_password._restart_primary_with_new_password(there, Mock(new=()), "db-1", Mock(), there)
     assert clients.extend.called == is_extended
     assert (resume.call_args.args[-1] > clients.since + 20 + seconds) == is_extended

@@ -8,7 +8,7 @@ from __future__ import annotations
 import http.client
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 
 import pytest
 from tests.fakes.clock import Clock
@@ -34,6 +34,7 @@ class Waiting:
     def __init__(self) -> None:
         self.each = dict.fromkeys(PROXIES)
         self.since = time.monotonic()
+        self.ends = self.since + 20
         self.gone: list[str] = []
         self.problems: dict[str, str] = {}
 
@@ -66,6 +67,7 @@ class Scenario:
         replaced: dict[str, object] = {
             "choose_switchover_candidate": lambda *_: Candidate("db-2", "streaming", "quorum", 0),
             "can_leave_choice_to_patroni": lambda *_: self.fit,
+            "draining_replica": lambda *_: nullcontext(),
             "prepare_candidates": lambda *_: None,
             "await_replicas_eligible": lambda *_: self.asked.append("fitness"),
             "prepare_shutdown": lambda *_: self.asked.append("checkpoint") or 0.0,

@@ -8,27 +8,25 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from typing import Any
 
 import psycopg
 import pytest
 from tests.fakes.fake_host import FakeHost
-from tests.fakes.small_cluster import PROXIES, runtime
+from tests.fakes.small_cluster import PROXIES, context, runtime
 from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.cluster import pooler_pause
-from kbpg.cluster import pooler_pause as moments
+from kbpg.cluster.client_pause import PauseOptions, pause_clients, pause_for_restore
 from kbpg.cluster.pooler_pause import (
     FAILED,
     RESUMED,
-    PauseOptions,
     PoolerPause,
-    pause_clients,
     proxies_with_running_pgbouncer,
 )
-from kbpg.common.errors import HostError, KbpgError, NotConverged
+from kbpg.common.errors import HostError, KbpgError, LongTransactions
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport import sql
 from kbpg.services import pgbouncer
@@ -84,7 +82,6 @@ def consoles(monkeypatch: pytest.MonkeyPatch) -> Iterator[Consoles]:
     monkeypatch.setattr(sql, "connect", found.connect)
     monkeypatch.setattr(sql, "disconnect_after", uncut)
     monkeypatch.setattr(pgbouncer, "fetch_show_rows", lambda *_: [{"sv_login": 0}])
-    monkeypatch.setattr(moments, "await_no_long_transactions", lambda *_: None)
     yield found
     found.test_over.set()
 
@@ -129,10 +126,16 @@ def ends_with(scenario: Runtime, proxy: str, word: str) -> None:
     host.watches[-1].last = f"{word}\n"
 
 
+def pause_and_hold(clients: PoolerPause) -> None:
+    clients.pause()
+    assert clients.wait_briefly()
+    clients.hold()
+
+
 def test_clients_are_paused_and_resumed(consoles: Consoles) -> None:
     scenario = there()
     with PoolerPause(scenario, PROXIES, "switchover", "db-2") as clients:
-        assert clients.pause()
+        pause_and_hold(clients)
         assert clients.has_paused_clients
         clients.resume_clients("px-1")
         assert consoles.said == {"px-1": ["PAUSE", "RESUME"], "px-2": ["PAUSE"]}
@@ -145,7 +148,7 @@ def test_clients_are_paused_and_resumed(consoles: Consoles) -> None:
 def test_clients_resume_after_the_lock_is_lost(consoles: Consoles) -> None:
     scenario = there()
     with PoolerPause(scenario, PROXIES, "x") as clients:
-        assert clients.pause()
+        pause_and_hold(clients)
         for host in scenario.hosts.values():
             host.guard = SimpleNamespace(path="", alive=False)  # type: ignore[attr-defined]
             assert host.has_lost_lock()
@@ -155,7 +158,7 @@ def test_clients_resume_after_the_lock_is_lost(consoles: Consoles) -> None:
 def test_exception_during_the_pause_resumes_all_clients(consoles: Consoles) -> None:
     scenario = there()
     with pytest.raises(KeyboardInterrupt), PoolerPause(scenario, PROXIES, "x") as clients:  # noqa: PT012
-        clients.pause()
+        pause_and_hold(clients)
         raise KeyboardInterrupt
     assert consoles.said == {name: ["PAUSE", "RESUME"] for name in PROXIES}
 
@@ -164,7 +167,7 @@ def test_guard_resumes_if_the_console_fails(consoles: Consoles) -> None:
     consoles.broken["px-1", "RESUME"] = "server closed the connection"
     scenario = there()
     with PoolerPause(scenario, PROXIES, "x") as clients:
-        clients.pause()
+        pause_and_hold(clients)
         ends_with(scenario, "px-1", RESUMED)
     assert [told(scenario, name) for name in PROXIES] == [b"hr", b"hd"]
     assert clients.problems == {}
@@ -174,7 +177,7 @@ def test_failure_of_console_and_guard_is_reported(consoles: Consoles) -> None:
     consoles.broken["px-1", "RESUME"] = "server closed the connection"
     scenario = there()
     with PoolerPause(scenario, PROXIES, "x") as clients:
-        clients.pause()
+        pause_and_hold(clients)
         ends_with(scenario, "px-1", FAILED)
     assert clients.problems == {
         "px-1": "clients are still paused: could not resume PgBouncer by console or signal within 60 s; once "
@@ -193,7 +196,7 @@ def test_slow_resume_is_waited_for(consoles: Consoles, monkeypatch: pytest.Monke
 
     monkeypatch.setattr(pooler_pause.PauseGuard, "resume_pgbouncer", resume)
     with PoolerPause(there(), PROXIES, "x") as clients:
-        clients.pause()
+        pause_and_hold(clients)
         threading.Thread(target=clients.resume_clients, args=("px-1",)).start()
         assert begun.wait(HANG_TIMEOUT)
         threading.Timer(0.2, ends.set).start()
@@ -208,7 +211,7 @@ def test_journal_write_failure_does_not_block_the_resume(
 
     scenario = there()
     with PoolerPause(scenario, PROXIES, "x") as clients:
-        clients.pause()
+        pause_and_hold(clients)
         monkeypatch.setattr(FakeHost, "record_in_journal", full)
         for name in PROXIES:
             ends_with(scenario, name, RESUMED)
@@ -221,37 +224,37 @@ def test_unreachable_proxy_is_reported(consoles: Consoles) -> None:
     consoles.broken["px-1", "RESUME"] = "server closed the connection"
     scenario = there()
     with PoolerPause(scenario, PROXIES, "x") as clients:
-        clients.pause()
+        pause_and_hold(clients)
         scenario.hosts["px-1"].watches[0].alive = False  # type: ignore[attr-defined]
     assert list(clients.problems) == ["px-1"]
-    assert "a guard script on the host resumes PgBouncer at most 20 s after" in clients.problems["px-1"]
+    assert "a guard script on the host resumes PgBouncer at most 35 s after" in clients.problems["px-1"]
 
 
 def test_pgbouncer_that_is_already_resumed_is_not_an_error(consoles: Consoles) -> None:
     consoles.broken["px-1", "RESUME"] = "pooler is not paused/suspended"
     scenario = there()
     with PoolerPause(scenario, PROXIES, "x") as clients:
-        clients.pause()
+        pause_and_hold(clients)
     assert told(scenario, "px-1") == b"hd"
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("impatient")
 def test_long_transaction_aborts_the_pause_and_resumes_all_clients(consoles: Consoles) -> None:
     consoles.busy.add("px-2")
     scenario = there()
-    with PoolerPause(scenario, PROXIES, "x") as clients:
-        assert not clients.pause()
-        assert not clients.has_paused_clients
+    scenario = replace(scenario, context=context("pgbouncer: {transaction_wait: 1}\n"))
+    with pytest.raises(LongTransactions), pause_clients(scenario, "db-1", "x", PauseOptions()):
+        pytest.fail("the primary would be stopped")
     assert not consoles.transaction_ended
     assert consoles.said == {name: ["PAUSE", "RESUME"] for name in PROXIES}
     assert told(scenario, "px-1") == b"d"
 
 
 @pytest.mark.usefixtures("impatient")
-def test_cut_pauses_despite_a_long_transaction(consoles: Consoles) -> None:
+def test_restore_pauses_despite_a_long_transaction(consoles: Consoles) -> None:
     consoles.busy.add("px-2")
-    with PoolerPause(there(), PROXIES, "x") as clients:
-        assert clients.pause(cut=True)
+    with pause_for_restore(there(), "db-1", "x") as clients:
         assert clients.has_paused_clients
 
 
@@ -262,7 +265,7 @@ def test_rejected_pause_is_an_error_of_the_proxy(consoles: Consoles) -> None:
         pytest.raises(HostError, match="px-2: could not pause PgBouncer: already suspended"),
         PoolerPause(scenario, PROXIES, "x") as clients,
     ):
-        clients.pause()
+        pause_and_hold(clients)
     assert consoles.said == {
         "px-1": ["PAUSE", "RESUME"],
         "px-2": ["PAUSE"],
@@ -275,7 +278,7 @@ def test_rejected_pause_does_not_stop_a_rollout(consoles: Consoles) -> None:
     said: list[str] = []
     scenario = there(said)
     with PoolerPause(scenario, PROXIES, "x", lenient=True) as clients:
-        assert clients.pause()
+        pause_and_hold(clients)
         assert list(clients.each) == ["px-1"]
     assert consoles.said == {"px-1": ["PAUSE", "RESUME"], "px-2": ["PAUSE"]}
     assert [told(scenario, name) for name in PROXIES] == [b"hd", b"d"]
@@ -289,7 +292,7 @@ def test_rejected_pause_does_not_stop_a_rollout(consoles: Consoles) -> None:
 def test_pause_without_a_response_is_resumed(consoles: Consoles) -> None:
     consoles.broken["px-2", "PAUSE"] = "server closed the connection"
     with PoolerPause(there(), PROXIES, "x", lenient=True) as clients:
-        assert clients.pause()
+        pause_and_hold(clients)
         assert consoles.said == {"px-1": ["PAUSE"], "px-2": ["PAUSE", "RESUME"]}
     assert list(clients.problems) == ["px-2"]
 
@@ -298,7 +301,7 @@ def test_pause_is_aborted_if_a_guard_is_lost(consoles: Consoles) -> None:
     scenario = there()
     with pytest.raises(HostError, match="guard"), PoolerPause(scenario, PROXIES, "x") as clients:  # noqa: PT012
         scenario.hosts["px-2"].watches[0].alive = False  # type: ignore[attr-defined]
-        clients.pause()
+        pause_and_hold(clients)
     assert consoles.said == {name: ["PAUSE", "RESUME"] for name in PROXIES}
 
 
@@ -314,7 +317,7 @@ def test_unreachable_console_stops_a_switchover_but_not_a_rollout(consoles: Cons
     assert [told(scenario, name) for name in PROXIES] == [b"d", b""]
     said: list[str] = []
     with PoolerPause(there(said), PROXIES, "x", lenient=True) as clients:
-        assert clients.pause()
+        pause_and_hold(clients)
     assert consoles.said == {"px-1": ["PAUSE", "RESUME"], "px-2": []}
     assert said[0].startswith(
         "could not pause the clients of px-2: could not connect to the PgBouncer console"
@@ -328,30 +331,3 @@ def test_only_proxies_with_a_running_pgbouncer_are_paused() -> None:
     scenario = there(**{"2": STOPPED})
     assert proxies_with_running_pgbouncer(scenario) == ["px-1"]
     assert proxies_with_running_pgbouncer(there(), without=["px-1"]) == ["px-2"]
-
-
-@pytest.mark.usefixtures("impatient")
-def test_pause_is_attempted_three_times(consoles: Consoles) -> None:
-    consoles.busy.add("px-2")
-    with (
-        pytest.raises(
-            NotConverged,
-            match=r"did not finish within .* in 3 attempts to pause PgBouncer; its clients were resumed",
-        ),
-        pause_clients(there(), "db-1", "x", PauseOptions()),
-    ):
-        pytest.fail("nobody was made to wait")
-    assert consoles.said["px-1"] == ["PAUSE", "RESUME"] * 3
-
-
-def test_long_transactions_are_waited_for_unless_cut(
-    consoles: Consoles, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    looked: list[object] = []
-    monkeypatch.setattr(moments, "await_no_long_transactions", lambda *words: looked.append(words[1:]))
-    with pause_clients(there(), "db-1", "x", PauseOptions()) as clients:
-        assert clients.has_paused_clients
-    assert looked == [("db-1", list(PROXIES))]
-    with pause_clients(there(), "db-1", "x", PauseOptions(cut=True)):
-        pass
-    assert len(looked) == 1

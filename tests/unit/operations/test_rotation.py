@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from tests.fakes.failpoints import every_phase, killed_at
+from tests.fakes.client_traffic import session_row
 from tests.fakes.rotation_scenario import Killed, Scenario, build, secrets_in
 from tests.fakes.small_cluster import DATABASES, PROXIES, context
 from tests.fakes.steps import ALL_STEPS
@@ -178,19 +179,16 @@ def test_a_pool_can_grow_whenever_its_clients_are_not_paused(scenario, monkeypat
     assert stuck == []
 
 
-def test_no_pause_for_a_role_without_clients_and_no_failure_for_a_long_transaction(
-    scenario, monkeypatch, capsys
-):
-    def never_finish(*_):
-        raise NotConverged("timed out")
-
+def test_no_pause_for_a_role_without_clients_and_no_failure_for_a_long_transaction(scenario, monkeypatch):
     assert rotate(scenario, "role", "reporting") == 0
-    monkeypatch.setattr("kbpg.cluster.pooler_pause.await_no_long_transactions", never_finish)
+    assert not [act for act in scenario.acts if "PAUSE" in act]
+    scenario.sessions = lambda: [session_row(seconds=600)]
+    monkeypatch.setattr("kbpg.cluster.process_pause.ProcessPause.wait_until_paused", lambda *_: False)
     before = scenario.path.read_text()
     assert rotate(scenario, "app") == 0
     assert_in_force(scenario, before, "app")
-    assert not [act for act in scenario.acts if "PAUSE" in act]
-    assert capsys.readouterr().err.count("open transactions did not finish") == 1
+    assert sorted(act for act in scenario.acts if "PAUSE" in act) == ["px-1: PAUSE", "px-2: PAUSE"]
+    assert not scenario.paused
 
 
 def test_pgbouncer_always_has_the_old_or_new_password_of_each_role(

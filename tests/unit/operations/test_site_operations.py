@@ -12,7 +12,6 @@ from tests.fakes.two_sites import TwoSites
 from kbpg.capabilities.sites import rejoin, switchover
 from kbpg.capabilities.sites.rejoin import SiteRejoinPhase
 from kbpg.capabilities.sites.switchover import SiteSwitchoverPhase
-from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.common.errors import NotConverged, Refused
 from kbpg.engine.facts import NotKnown
 from kbpg.services.missing_data import data_volumes_fact
@@ -28,6 +27,7 @@ def sites(tmp_path, monkeypatch):
         "_require_ready",
         "prepare_shutdown",
         "PauseDeadline",
+        "require_short_transactions",
         "warm_caches",
         "mark_slots_lost",
         "pause_clients",
@@ -51,7 +51,7 @@ def sites(tmp_path, monkeypatch):
 
 
 def switch(old, new):
-    return switchover.switch_sites(old, new, PauseOptions())
+    return switchover.switch_sites(old, new)
 
 
 @pytest.mark.slow

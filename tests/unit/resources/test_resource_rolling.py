@@ -15,7 +15,7 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context
 
 from kbpg.cluster.assessment.queries import PostgresFact, PostgresStatus, ReplicationConnection
-from kbpg.cluster.pooler_pause import PauseOptions
+from kbpg.cluster.client_pause import PauseOptions
 from kbpg.cluster.restart import MendingFact
 from kbpg.cluster.subtransactions import overflowed_fact
 from kbpg.cluster.switchover import SwitchoverResult

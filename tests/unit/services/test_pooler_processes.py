@@ -37,14 +37,16 @@ def read_status(proxy):
 
 def test_every_process_is_paused_and_resumed(pooler, proxy):
     with PoolerPause(proxy, ["px-1"], "a switchover") as clients:
-        assert clients.pause()
+        clients.pause()
+        assert clients.wait_briefly()
     assert [each.commands for each in pooler.processes] == [["PAUSE", "RESUME"]] * 3
 
 
 def test_a_process_that_someone_else_has_paused_stays_paused_and_is_reported(pooler, proxy):
     pooler.processes[1].paused = True
-    with pytest.raises(HostError, match="already"), PoolerPause(proxy, ["px-1"], "a switchover") as clients:
+    with pytest.raises(HostError, match="already"), PoolerPause(proxy, ["px-1"], "a switchover") as clients:  # noqa: PT012
         clients.pause()
+        clients.wait_briefly()
     assert [each.paused for each in pooler.processes] == [False, True, False]
     assert read_status(proxy).state["paused"] == "yes"
 
