@@ -31,7 +31,7 @@ def session_row(seconds, pid=71, *, proxy="px-1", application="worker", is_on_pr
 
 @dataclass
 class Client:
-    """Its transaction lasts from `began` for `seconds`. One that `repeats` begins the next one unless it is paused."""
+    """Its transaction lasts from `began` for `seconds`. One that `repeats` begins the next unless it is paused."""
 
     pid: int
     seconds: float

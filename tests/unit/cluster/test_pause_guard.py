@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from tests.fakes.fake_host import FakeHost
@@ -389,7 +390,7 @@ def test_state_file_path_and_parsing() -> None:
         (("something else",), False),
     ],
 )
-def test_whether_a_leftover_pause_may_still_be_active(context(), lines: tuple[str, ...], lasts: bool) -> None:
+def test_whether_a_leftover_pause_may_still_be_active(lines: tuple[str, ...], lasts: bool) -> None:
     now = 1795449602.0  # 2026-11-23 16:00:02 UTC
     assert LeftoverPause(lines).may_still_be_active(context(), now) is lasts
 
@@ -404,3 +405,42 @@ def test_pgbouncer_is_reloaded_only_if_its_pools_are_frozen(shell: Shell, said: 
     shell.hang_up()
     assert shell.end() == 0
     assert shell.log.read_text() == f"exec pgbouncer sh -c {signals}\n"
+
+
+@pytest.mark.external
+@pytest.mark.parametrize(
+    ("held_at", "words", "limit"),
+    [(2, b"h", 22), (14, b"h", 34), (18, b"h", 35), (2, b"h+", 32)],
+)
+def test_time_that_transactions_did_not_need_is_not_added_to_the_hold(
+    shell: Shell, held_at: int, words: bytes, limit: int
+) -> None:
+    shell.start(limit=35, hold=20, TICK="1")
+    shell.set_time(held_at)
+    shell.report(words)
+    shell.hang_up()
+    assert shell.end() == 0
+    assert (shell.resumed, shell.now) == (True, limit)
+
+
+@pytest.mark.external
+def test_guard_ends_a_pause_whose_transactions_never_finish(shell: Shell) -> None:
+    shell.start(limit=35, hold=20)
+    shell.set_time(35)
+    with suppress(BrokenPipeError):
+        shell.report(b".")
+    assert shell.end() == 0
+    assert shell.resumed
+    assert "the pause reached its limit of 35 s" in left(shell).lines[-1]
+
+
+@pytest.mark.parametrize(
+    ("settings", "limit", "hold"),
+    [("", "35", "20"), ("transaction_wait: 5", "25", "20"), ("query_wait_timeout: 12", "11", "8")],
+)
+def test_guard_gets_the_limits_of_the_inventory(settings: str, limit: str, hold: str) -> None:
+    host = Mock()
+    start_pause_guard(context(f"pgbouncer: {{{settings}}}\n"), host, "switchover", "db-2")
+    argv = host.start_background.call_args.args[0]
+    parameters = argv[argv.index("kbpg-guard") :]
+    assert (parameters[2], parameters[10]) == (limit, hold)

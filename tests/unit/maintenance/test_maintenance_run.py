@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
+from tests.fakes.client_traffic import session_row
 from tests.fakes.fake_host import FakeFile
 from tests.fakes.health_scenario import Scenario
 from tests.fakes.running_cluster import INVENTORY, RunningCluster
@@ -21,7 +22,7 @@ from kbpg.capabilities.maintenance.state import MAINTENANCE_STATE
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.session import read_context
 from kbpg.cluster.records.image_updates import ImageUpdates
-from kbpg.common.errors import HostError
+from kbpg.common.errors import HostError, LongTransactions
 from kbpg.common.local import load_host_script
 from kbpg.credentials import certificate_store, file
 from kbpg.engine.gather import make_cluster_runtime
@@ -339,4 +340,72 @@ def test_an_unfinished_package_fails_every_run_until_it_is_repaired(cluster, mon
     assert not cluster.rebooted
     cluster.package_states.clear()
     cluster.kbpg("maintenance run --now")
+    assert not cluster.findings()
+
+
+def hold_transaction(cluster, clock):
+    cluster.services.sessions = lambda: [session_row(600 + clock.now)]
+
+
+def end_transaction(cluster):
+    cluster.services.sessions = tuple
+
+
+def test_a_window_waits_for_a_long_transaction_without_the_lock(cluster, clock):
+    def commit():
+        assert not cluster.rebooted
+        assert not cluster.hosts["db-1"].held.alive
+        end_transaction(cluster)
+
+    hold_transaction(cluster, clock)
+    clock.after(70, commit)
+    cluster.kbpg("maintenance run")
+    assert cluster.rebooted == ["db-2", "db-1", "px-1"]
+    assert not cluster.findings()
+
+
+def test_a_transaction_that_outlasts_the_window_is_reported_as_the_cause(cluster, clock):
+    hold_transaction(cluster, clock)
+    clock.after(70, lambda: OBSTACLES["too little time"](cluster))
+    record = json.loads(cluster.kbpg("maintenance run --json", code=3))["run"]
+    reason = " ".join(record["reason"])
+    assert record["result"] == "skipped"
+    assert "db-1: pid 71 " in reason
+    assert "maintenance run --now --cut-transactions; maintenance.cut_transactions does that" in reason
+    assert "too little time" not in reason
+    assert not cluster.rebooted
+    assert cluster.findings() == ["maintenance-skipped"]
+
+
+def test_a_run_without_a_window_does_not_try_again(cluster, clock):
+    hold_transaction(cluster, clock)
+    clock.after(70, lambda: end_transaction(cluster))
+    cluster.now = START - HOUR
+    assert "db-1: pid 71 " in cluster.kbpg("maintenance run --now", code=3)
+    assert not cluster.rebooted
+
+
+def test_a_window_cuts_transactions_if_the_inventory_says_so(cluster, clock, monkeypatch):
+    terminated = []
+
+    def terminate(runtime, sessions):
+        terminated.extend(each.row.pid for each in sessions)
+        end_transaction(cluster)
+
+    monkeypatch.setattr("kbpg.cluster.session_rule.terminate_transactions", terminate)
+    cluster.edit("[reboots]", "[reboots], cut_transactions: true")
+    cluster.kbpg("apply-all")
+    hold_transaction(cluster, clock)
+    cluster.kbpg("maintenance run")
+    assert (terminated, cluster.rebooted) == ([71], ["db-2", "db-1", "px-1"])
+
+
+def test_a_postponed_image_update_is_tried_again_and_is_no_failure(cluster, monkeypatch):
+    refusal = LongTransactions("a transaction did not finish", detail=[], command="kbpg")
+    results = [ImageUpdate(Outcome.POSTPONED, error=refusal), ImageUpdate(Outcome.UP_TO_DATE)]
+    monkeypatch.setattr(tasks.image_update, "update_images", lambda *_, **__: results.pop(0))
+    cluster.edit("[reboots]", "[images]")
+    cluster.kbpg("apply-all")
+    cluster.kbpg("maintenance run")
+    assert not results
     assert not cluster.findings()

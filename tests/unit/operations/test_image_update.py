@@ -20,10 +20,10 @@ from kbpg.cli.operating import images as images_cli
 from kbpg.cluster.records.applied import with_recorded_images
 from kbpg.cluster.records.keeper import Records, applied_facts
 from kbpg.cluster.subtransactions import ReplicaAwaitsTransaction
-from kbpg.common.errors import Refused
+from kbpg.common.errors import LongTransactions, Refused
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.lock import HostLocks, LockTaken
-from kbpg.engine.model import CLUSTER, CONTROLLER, Step
+from kbpg.engine.model import CLUSTER, CONTROLLER, STOPS_PRIMARY, Step
 from kbpg.engine.run import Run
 from kbpg.engine.transport.host import Output
 from kbpg.operations import container_rollout, image_bundle, images
@@ -577,3 +577,39 @@ def test_a_window_refuses_to_update_after_an_interrupted_manual_update(cluster, 
     before = cluster.containers()
     assert "do not match the inventory" in cluster.update().error.message
     assert cluster.containers() == before
+
+
+def refuse(*_):
+    raise LongTransactions("a transaction did not finish", detail=["db-1: pid 71"], command="kbpg")
+
+
+def assert_postponed_without_blame(cluster):
+    result = cluster.update()
+    assert (result.outcome, result.error.detail) == (Outcome.POSTPONED, ("db-1: pid 71",))
+    assert cluster.versions(DATABASES) == {"1"}
+    state = cluster.records.record.images
+    assert (state.failed_at, state.unfinished) == (None, None)
+
+
+def test_a_long_transaction_postpones_the_update_before_any_restart(cluster, monkeypatch):
+    containers = cluster.containers()
+    cluster.available[PATRONI] = "2"
+    with monkeypatch.context() as patch:
+        patch.setattr(Container, "interruption", lambda *_: STOPS_PRIMARY)
+        patch.setattr(container_rollout, "require_short_transactions", lambda _, stops: stops and refuse())
+        assert_postponed_without_blame(cluster)
+    assert cluster.containers() == containers
+    assert cluster.update().outcome is Outcome.UPDATED
+
+
+def test_a_late_refusal_returns_the_other_nodes_to_their_image_and_does_not_blame_it(cluster, monkeypatch):
+    fix = Container.fix
+
+    def refuse_on_db_3(self, runtime, change):
+        (refuse if runtime.place == "db-3" else fix)(self, runtime, change)
+
+    cluster.available[PATRONI] = "2"
+    with monkeypatch.context() as patch:
+        patch.setattr(Container, "fix", refuse_on_db_3)
+        assert_postponed_without_blame(cluster)
+    assert cluster.update().outcome is Outcome.UPDATED

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.client_traffic import session_row
+from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.rotation_scenario import Killed, Scenario, build, secrets_in
 from tests.fakes.small_cluster import DATABASES, PROXIES, context
 from tests.fakes.steps import ALL_STEPS
@@ -43,7 +43,7 @@ def scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Scenario:
 def rotate(scenario: Scenario, *words: str, resume: bool = False) -> int:
     from kbpg.cli.building.credentials import rotate_passwords
 
-    return rotate_passwords(scenario.options, words, resume=resume, cut=False)
+    return rotate_passwords(scenario.options, words, resume=resume)
 
 
 def killed_at_change(scenario: Scenario, moment: tuple[int, str], *words: str) -> str:

@@ -52,5 +52,5 @@ def test_raft_members_restart_only_with_consent_and_the_primary_last(lose_during
     with pytest.raises(Refused, match="nothing was changed"):
         rotate(scenario, resume=True)
     assert not scenario.restarts
-    assert rotate_passwords(replace(scenario.options, yes=True), (), resume=True, cut=False) == 0
+    assert rotate_passwords(replace(scenario.options, yes=True), (), resume=True) == 0
     assert [name for name, _ in scenario.restarts] == ["db-2", "db-1"]

@@ -7,13 +7,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.fakes.client_traffic import session_row
 from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.rotation_scenario import Killed, Scenario, build
 from tests.fakes.small_cluster import DATABASES, PROXIES
 from tests.unit.operations.test_rotation import assert_in_force, killed_at_change, rotate
 
 from kbpg.cli.session import read_context
-from kbpg.common.errors import ConnectionLost, NotConverged, Refused
+from kbpg.common.errors import ConnectionLost, LongTransactions, NotConverged, Refused
 from kbpg.credentials import rotation
 from kbpg.credentials.file import load
 from kbpg.credentials.model import ExtraSecrets
@@ -295,3 +296,29 @@ def test_a_standby_site_has_no_synchronous_replica_to_wait_for_and_no_clients_to
     assert_in_force(scenario, before, "raft")
     assert [name for name, _ in scenario.restarts] == ["db-2", "db-1", "db-3"]
     assert all(len(majority) >= 2 for _, majority in scenario.restarts)
+
+
+def test_long_transaction_is_refused_before_any_change(scenario, clock):
+    scenario.sessions = lambda: [session_row(600)]
+    with pytest.raises(LongTransactions) as caught:
+        rotate(scenario, "raft")
+    assert "resume-rotation" not in caught.value.hint
+    assert scenario.acts == []
+    assert not rotation.pending_file_path(scenario.path).exists()
+
+
+def test_late_refusal_returns_to_the_old_password_and_is_resumed_later(scenario, clock):
+    before, old_passwords = scenario.path.read_text(), dict(scenario.rafts)
+    scenario.sessions = lambda: [session_row(600)] if scenario.restarts else []
+    with pytest.raises(LongTransactions) as caught:
+        rotate(scenario, "raft")
+    assert scenario.restarts == [("db-2", {"db-1", "db-3"}), ("db-2", set(DATABASES))]
+    assert scenario.rafts == old_passwords
+    assert not [act for act in scenario.acts if "PAUSE" in act]
+    assert "all members have the old Raft password again, so failover works" in caught.value.detail
+    inventory = scenario.options.inventory_path
+    assert f"kbpg -i {inventory} credentials resume-rotation --cut-transactions" in caught.value.hint
+
+    scenario.sessions = tuple
+    scenario.restarts.clear()
+    assert_resumes_with_a_majority(scenario, before)
