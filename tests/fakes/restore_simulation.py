@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import shutil
 import subprocess
+from dataclasses import replace
 from itertools import count
 from types import SimpleNamespace
 
@@ -52,6 +53,7 @@ class RestoreSimulation(Simulation):
         self.running, self.writable, self.patronis = set(DATABASES), {"db-1"}, set(DATABASES)
         self.acknowledged, self.served = {}, ["original"]
         self.job, self.jobs, self.failing = None, [], set()
+        self.timeline = 1
         for name in DATABASES:
             write_data(self.pgdata(name), "original", 0)
         stamps = (STAMP.replace("00Z", f"{second:02}Z") for second in count())
@@ -129,9 +131,10 @@ class RestoreSimulation(Simulation):
                 write_data(self.pgdata(name), history, commits)
 
     def status(self, host):
-        return node_status(
+        status = node_status(
             host, primary=host in self.writable, running=host in self.running, paused=self.paused
         )
+        return replace(status, timeline=self.timeline)
 
     def answer(self, host, fact):
         if isinstance(fact, ClusterFact):
@@ -168,7 +171,8 @@ class RestoreSimulation(Simulation):
                 assert self.leader, "data was removed while there was no primary"
                 for path in (self.root / host).glob(f"*{name}*"):
                     shutil.rmtree(path)
-                self.job = None
+                if name == "restored":
+                    self.job = None
             case messages.KeepForUndo(stamp):
                 datadirs.keep_replaced_data_for_undo(stamp)
             case messages.ResumeArchiving():

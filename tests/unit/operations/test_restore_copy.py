@@ -1,5 +1,6 @@
 """When a restored copy is made, kept and reused."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -18,7 +19,7 @@ from kbpg.capabilities.backup.services.restore_state import COPY, COPYING, Cutov
 from kbpg.common.errors import HostError, Refused
 from kbpg.common.phases import RecordedProgress
 from kbpg.engine.gather import make_cluster_runtime
-from kbpg.on_host.backup.messages import ExistingCopy, JobState, RestoreCopy, RestoreGoal, Selection
+from kbpg.on_host.backup.messages import ExistingCopy, JobState, RestoreCopy, RestoreGoal, Selection, WalEnd
 from kbpg.services.agent_client import AgentFailed
 
 GB, DAY = 1 << 30, 86400
@@ -154,6 +155,17 @@ def test_only_a_failed_job_discards_the_copy(cluster, error, kept):
 def test_the_same_command_reattaches_unless_there_was_a_failover(cluster, timeline, reused):
     cluster.pending, cluster.replies["copy-state"], cluster.timeline = PENDING, job("xid:7"), timeline
     assert bool(make_copy(cluster).earlier) == ("start-job" not in cluster.events) == reused
+
+
+@pytest.mark.parametrize(("newest", "reused"), [(1, True), (2, False)])
+def test_without_a_primary_a_kept_copy_is_reused_unless_its_timeline_was_taken(
+    cluster, monkeypatch, newest, reused
+):
+    monkeypatch.setattr(restore_copy, "_await_primary", lambda *_, **__: ("", 0))
+    monkeypatch.setattr(restore_copy, "_plan_and_reserve_host", lambda *_: (PENDING, job("xid:7").request))
+    cluster.pending = replace(PENDING, leaving="", timeline=0, new_timeline=2)
+    cluster.replies |= {"copy-state": job("xid:7"), "end-of-wal": WalEnd(newest, 0)}
+    assert bool(make_copy(cluster).earlier) == reused
 
 
 @pytest.mark.parametrize(

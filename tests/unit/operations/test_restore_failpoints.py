@@ -61,6 +61,7 @@ def resume_and_check(cluster, phase):
         run_restore(cluster)
     assert_serves(cluster, "original", "restored")
     assert_keeps_only(cluster, "original")
+    assert cluster.jobs.count("restore") == 1, "the copy was not reused"
 
 
 @every_phase(RestorePhase)
@@ -70,8 +71,6 @@ def test_killed_restore(cluster, phase):
         run_restore(cluster, "app" if phase is RestorePhase.LOAD else "")
     cluster.failing = set()
     resume_and_check(cluster, phase)
-    if phase in phases(RestorePhase.RESERVE_HOST, RestorePhase.PREPARE_COPY):
-        assert cluster.jobs == ["restore"], "the copy was not reused"
 
 
 @pytest.mark.parametrize("phase", [RestorePhase.PAUSE_CLIENTS, RestorePhase.STOP_PRIMARY])

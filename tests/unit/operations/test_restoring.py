@@ -49,7 +49,7 @@ def correct_owners(monkeypatch):
     patch_restore(monkeypatch, "repair_service_file_owners", lambda runtime: None)
 
 
-def test_copy_is_removed_once_there_is_a_primary_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_discarded_copy_is_removed_once_there_is_a_primary_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise it would use disk space, and this host would never run a restore test again."""
     asked: list[str] = []
 
@@ -60,15 +60,14 @@ def test_copy_is_removed_once_there_is_a_primary_again(monkeypatch: pytest.Monke
         return False
 
     patch_restore(monkeypatch, "call_agent", ask)
-    monkeypatch.setattr(restore.patroni_pause, "resume", lambda runtime: None)
     host = FakeHost("db-2")
     host.programs["docker"] = lambda host, words, stdin: Output(0, "", "")
     host.programs["rm"] = host.programs["sh"] = host.programs["docker"]
     # The replica's data was not removed
     host.answers[DataFact] = lambda host, question: Output(0, "/data/pgdata\n16\n77\n0\n")
     runtime = make_cluster_runtime(context(), {"db-2": host}, FakeHost("here"))
-    assert restore_rollback.roll_back_cutover(runtime, Cutover("db-1", "db-2", COPY, "20261224T000000Z"))
-    assert asked == ["holds-lock", "give-back", "remove", "remove", "remove"]
+    restore_copy.discard_copy(runtime, "db-2")
+    assert asked == ["remove", "remove", "remove"]
 
 
 @pytest.mark.external
@@ -164,17 +163,14 @@ def test_cutover_is_refused_if_the_primary_changed_since_the_copy(
 
     monkeypatch.setattr(restore.patroni_pause, "pause", pause)
     monkeypatch.setattr(restore.patroni_pause, "resume", lambda runtime: done.append("resume"))
-    patch_restore(
-        monkeypatch, "discard_copy", lambda runtime, host: done.append(f"remove the copy on {host}")
-    )
-    patch_restore(monkeypatch, "remove_state_files", lambda runtime, host: done.append("forget"))
     hosts = noting("db-1", "db-2", "db-3")
+    hosts["db-2"].programs["sh"] = lambda *_: Output(0, "intact\n")
     runtime = make_cluster_runtime(context(), hosts, FakeHost("here"), lambda place, text: None)
     with pytest.raises(Refused, match="the primary has changed since the copy was made") as caught:
         restore.cut_over(runtime, replace(CHANGE, name=name))
     assert caught.value.hint == "run the same command again"
-    end = "remove the copy on db-2" if name == COPY else "forget"
-    assert done == [*(["pause", "resume"] if len(seen) > 1 else []), end]
+    assert done == (["pause", "resume"] if len(seen) > 1 else [])
+    assert stages(hosts) == (dict.fromkeys(hosts, COPYING) if name == COPY else {})
 
 
 def test_undo_records_the_primary_from_before_its_preparation(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -185,6 +185,7 @@ def test_interrupted_restore_is_finished_or_rolled_back_by_a_changing_command(
     monkeypatch.setattr(
         restore.patroni_pause, "resume", lambda runtime: ended.append(("taken back", RESTORE))
     )
+    patch_restore(monkeypatch, "has_placeholder", lambda runtime, host: False)
     patch_restore(monkeypatch, "discard_copy", lambda runtime, host: None)
     patch_restore(monkeypatch, "finish_cutover", lambda runtime, change: ended.append(("finished", change)))
     patch_restore(monkeypatch, "await_replicas", lambda runtime: None)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -17,6 +17,7 @@ from kbpg.capabilities.backup.operations import backups, delayed_replica, restor
 from kbpg.capabilities.backup.operations.restore import CutoverResult
 from kbpg.capabilities.backup.operations.restore_copy import CopyRequest, RestoredCopy
 from kbpg.capabilities.backup.operations.restore_placement import CopyPlacement
+from kbpg.capabilities.backup.operations.restore_rollback import COPY_KEPT, describe_kept_copy
 from kbpg.capabilities.backup.resources.initial_restore import InitialData
 from kbpg.capabilities.backup.services.agent import describe_recovery
 from kbpg.capabilities.backup.steps.s07_backup import steps_with_initial_data
@@ -42,9 +43,6 @@ from kbpg.services.layout import repository_path
 from kbpg.steps.resources.ownership import repair_service_file_owners
 
 app = command_with_subcommands()
-COPY_KEPT = (
-    "the restored copy is kept: a restore with the same --to reuses it, kbpg restore discard removes it"
-)
 
 RESTORE_NEEDS = Needs(
     Access.CONFIGURE,
@@ -297,15 +295,17 @@ def _repository_locations(context: Context) -> set[tuple[object, ...]]:
 
 
 @contextmanager
-def _mention_kept_copy_on_error(console: Console, *errors: type[KbpgError]) -> Iterator[None]:
+def _mention_kept_copy_on_error(
+    console: Console, *errors: type[KbpgError], describe: Callable[[], Iterable[str]] = lambda: [COPY_KEPT]
+) -> Iterator[None]:
     """Tell the user that the copy is kept after these errors, and after Ctrl-C."""
     try:
         yield
     except errors as error:
-        error.detail = (*error.detail, COPY_KEPT)
+        error.detail = (*error.detail, *describe())
         raise
     except KeyboardInterrupt:
-        console.log([Line(COPY_KEPT, Style.HINT)])
+        console.log([Line(text, Style.HINT) for text in describe()])
         raise
 
 
@@ -345,7 +345,8 @@ def _restore_to_target(
         require_confirmation(
             options, console, "cut over to this copy? later writes are kept for an undo, but not served"
         )
-    done = restore.cut_over(runtime, copy.change)
+    with _mention_kept_copy_on_error(console, KbpgError, describe=lambda: describe_kept_copy(runtime)):
+        done = restore.cut_over(runtime, copy.change)
     _report_cutover(console, done, f"the cluster is restored to {copy.target}", _restored_copy_to_json(copy))
 
 

@@ -52,7 +52,7 @@ def check_leftover_restored_copy(snapshot: Snapshot) -> Iterable[Observation]:
     with suppress(DamagedRestoreState):
         change = _unfinished_restore(snapshot)
     if change and change.stage == COPYING:
-        yield Observation(change.to, f"a restore started creating the copy at {change.stamp}")
+        yield Observation(change.to, f"a restore recorded the copy at {change.stamp}")
     for host in snapshot.connected_db_hosts:
         state = backup_state(snapshot, host)
         if state and state.restored_copy and not (change and change.to == host):

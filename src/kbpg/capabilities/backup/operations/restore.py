@@ -16,7 +16,6 @@ from kbpg.capabilities.backup.operations.restore_copy import (
     COPY_START_TIMEOUT,
     ELECTION_TIMEOUT,
     current_primary,
-    discard_copy,
 )
 from kbpg.capabilities.backup.operations.restore_finish import finish_cutover
 from kbpg.capabilities.backup.operations.restore_placement import (
@@ -24,6 +23,7 @@ from kbpg.capabilities.backup.operations.restore_placement import (
     run_agent_with_patroni_stopped,
 )
 from kbpg.capabilities.backup.operations.restore_rollback import (
+    end_failed_cutover,
     resumed_if_rollback_fails,
     roll_back_cutover,
     run_cutover_guard,
@@ -36,12 +36,10 @@ from kbpg.capabilities.backup.operations.restore_stop import (
 )
 from kbpg.capabilities.backup.services.agent import call_agent, login_roles
 from kbpg.capabilities.backup.services.restore_state import (
-    COPY,
     CUTTING_OVER,
     SERVING,
     Cutover,
     RestorePhase,
-    remove_state_files,
     restore_progress,
 )
 from kbpg.capabilities.backup.steps.restored import LOGINS_STEP, roles_step
@@ -96,7 +94,7 @@ def cut_over(runtime: Runtime, change: Cutover) -> CutoverResult:
         except BaseException as error:
             # Once clients have resumed, the copy has their commits
             if roll_back_cutover(runtime, replace(change, stage=SERVING) if done.waited else change):
-                remove_state_files(runtime, change.to)
+                end_failed_cutover(runtime, change)
             elif isinstance(error, KbpgError):
                 error.detail = (*error.detail, f"the restored data is live on {change.to}")
                 error.hint = "once every host is back, run kbpg apply-all to finish the restore"
@@ -133,7 +131,7 @@ def _apply_step_collecting_failures(runtime: Runtime, step: Step) -> dict[str, s
 
 
 def _pause_patroni_for_cutover(runtime: Runtime, change: Cutover) -> None:
-    """Record the cutover and pause Patroni to prevent a failover. If that fails, the copy is discarded.
+    """Record the cutover and pause Patroni to prevent a failover. If that fails, the copy is kept.
 
     Raises `Refused` if the primary has changed since the copy was made, `NotConverged` and `HostError`.
     """
@@ -147,10 +145,7 @@ def _pause_patroni_for_cutover(runtime: Runtime, change: Cutover) -> None:
         try:
             if paused:
                 patroni_pause.resume(runtime)
-            if change.name == COPY:
-                discard_copy(runtime, change.to)
-            else:
-                remove_state_files(runtime, change.to)
+            end_failed_cutover(runtime, change)
         except KbpgError as problem:
             error.detail = (*error.detail, problem.message)
         raise

@@ -118,11 +118,9 @@ def restore_or_reuse_copy(
         if change and change.to in runtime.hosts
         else None
     )
-    # After a failover the copy and the new primary may have the same timeline number
-    valid = change and (request.database or (change.leaving, change.timeline) == (primary, timeline))
-    valid = valid and change and (request.database or change.to in runtime.context.topology.promotable)
+    valid = change and (request.database or _is_valid_for_cutover(runtime, change, primary, timeline))
     if change and valid and earlier and is_reusable(earlier, request):
-        runtime.report(f"{change.to}: reusing the copy of the restore that began at {change.stamp}")
+        runtime.report(f"{change.to}: reusing the copy recorded at {change.stamp}")
         job = earlier.request
     else:
         earlier = None
@@ -138,6 +136,18 @@ def restore_or_reuse_copy(
             f"backup {job.plan.backup} is damaged, so {recovered.backup} was restored: run kbpg backup --full"
         )
     return RestoredCopy(change, job.target, recovered, earlier)
+
+
+def _is_valid_for_cutover(runtime: Runtime, change: Cutover, primary: str, timeline: int) -> bool:
+    """After a promotion, the copy and the cluster may have the same timeline number."""
+    names = runtime.context.topology.promotable
+    if change.to not in names or (change.leaving, change.timeline) != (primary, timeline):
+        return False
+    if primary or not change.new_timeline:
+        return True
+    # There may have been a primary for a while, since a cutover failed
+    ends = (agent.call_agent(runtime.hosts[name], FindEndOfWal()) for name in names)
+    return all(end.timeline < change.new_timeline for end in ends)
 
 
 def is_reusable(copy: ExistingCopy, request: CopyRequest) -> bool:
@@ -383,7 +393,7 @@ def discard_pending_copy(runtime: Runtime) -> str:
     change = pending_restore(runtime)
     if change is None or change.stage != COPYING or change.to not in runtime.hosts:
         return ""
-    runtime.report(f"{change.to}: removing the copy of the restore that began at {change.stamp}")
+    runtime.report(f"{change.to}: removing the copy recorded at {change.stamp}")
     vacated = has_placeholder(runtime, change.to)
     agent.call_agent(runtime.hosts[change.to], RemoveCopy(COPY, force=True))
     discard_copy(runtime, change.to)

@@ -7,7 +7,6 @@ from contextlib import suppress
 from kbpg.capabilities.backup.operations.restore_copy import (
     COPY_START_TIMEOUT,
     ELECTION_TIMEOUT,
-    discard_copy,
 )
 from kbpg.capabilities.backup.operations.restore_finish import finish_cutover, reported_only
 from kbpg.capabilities.backup.operations.restore_placement import (
@@ -16,6 +15,8 @@ from kbpg.capabilities.backup.operations.restore_placement import (
 from kbpg.capabilities.backup.operations.restore_replicas import await_replicas
 from kbpg.capabilities.backup.operations.restore_rollback import (
     abandon_copy,
+    describe_kept_copy,
+    end_failed_cutover,
     read_copy_location,
     resumed_if_rollback_fails,
     roll_back_cutover,
@@ -42,7 +43,7 @@ from kbpg.common.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
-from kbpg.on_host.backup.messages import DiscardData, HoldsLeaderLock, RevertSwap
+from kbpg.on_host.backup.messages import DiscardData, HoldsLeaderLock, RemoveCopy, RevertSwap
 from kbpg.services.layout import PATRONI, PGBACKREST
 from kbpg.services.missing_data import require_volumes_mounted
 from kbpg.services.patroni import NodeFact
@@ -96,15 +97,21 @@ def _finish_or_roll_back(runtime: Runtime, change: Cutover) -> None:
         )
         rolled_back = not _copy_may_have_been_primary(runtime, change) and roll_back_cutover(runtime, change)
     if rolled_back:
-        remove_state_files(runtime, change.to)
+        end_failed_cutover(runtime, change)
         runtime.report(ROLLED_BACK)
         call_agent(host, HoldsLeaderLock())  # waits until there is a primary
+        _report_kept_copy(runtime)
         with reported_only(runtime):
             await_replicas(runtime)
     else:
         serving = _ensure_restored_primary(runtime, change)
         runtime.report(f"finishing an interrupted restore: the restored data is live on {serving}")
         finish_cutover(runtime, change)
+
+
+def _report_kept_copy(runtime: Runtime) -> None:
+    for line in describe_kept_copy(runtime):
+        runtime.report(line)
 
 
 def _copy_may_have_been_primary(runtime: Runtime, change: Cutover) -> bool:
@@ -149,8 +156,11 @@ def _ensure_restored_primary(runtime: Runtime, change: Cutover) -> str:
 def _clean_up_abandoned_copy(runtime: Runtime, change: Cutover) -> None:
     """Make the copy's host a replica again, once it is back. Raises `KbpgError`."""
     if host := runtime.hosts.get(change.to):
+        require_volumes_mounted(runtime, [change.to], "resolve the interrupted restore", "the restored copy")
         location = read_copy_location(runtime, change)
         if location == "led":  # Patroni has rewound the copy, which follows the original data now
+            if change.name == COPY:  # or has cloned over the tablespaces of a copy that was being moved
+                call_agent(host, RemoveCopy(COPY))
             call_agent(host, DiscardData("pgdata.replica"))
         elif location != "beside":
             if location == "instead" and change.name == COPY:
@@ -158,10 +168,11 @@ def _clean_up_abandoned_copy(runtime: Runtime, change: Cutover) -> None:
                 host.run(["docker", "stop", "--time", "5", PATRONI], check=False)
             run_agent_with_patroni_stopped(runtime, change.to, RevertSwap(change.name, change.stamp))
         host.run(["docker", "start", PATRONI])
-        if change.name == COPY:
-            discard_copy(runtime, change.to)
+        end_failed_cutover(runtime, change)
     elif change.to in runtime.context.db_names:
         return
-    remove_state_files(runtime, change.to)
+    else:
+        remove_state_files(runtime, change.to)
     runtime.report(ROLLED_BACK)
+    _report_kept_copy(runtime)
     await_replicas(runtime)

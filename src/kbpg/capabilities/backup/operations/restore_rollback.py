@@ -7,9 +7,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from kbpg.capabilities.backup.operations.restore_copy import (
+    current_primary,
     discard_copy,
 )
 from kbpg.capabilities.backup.operations.restore_placement import (
+    has_placeholder,
     run_agent_with_patroni_stopped,
 )
 from kbpg.capabilities.backup.operations.restore_stop import (
@@ -20,9 +22,13 @@ from kbpg.capabilities.backup.services.agent import call_agent
 from kbpg.capabilities.backup.services.restore_state import (
     ABANDONED,
     COPY,
+    COPYING,
     SERVING,
     Cutover,
     RestorePhase,
+    pending_restore,
+    record_kept_copy,
+    remove_state_files,
     restore_progress,
 )
 from kbpg.common.errors import HostError, KbpgError
@@ -32,6 +38,8 @@ from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import BackgroundProcess
 from kbpg.on_host.backup.messages import HoldsLeaderLock, ReinstateOldData, RevertSwap
 from kbpg.operations import patroni_pause
+from kbpg.services.checkpointer import restart_patroni_container
+from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact, read_node
 
@@ -39,6 +47,15 @@ HEARTBEAT_TIMEOUT = 5
 """Seconds without a heartbeat from kbpg before the guard acts."""
 HEARTBEAT_INTERVAL = 1.0
 _GUARD_SCRIPT = load_host_script("cutover-guard.sh")
+_INTACT_SCRIPT = load_host_script("copy-intact.sh")
+COPY_KEPT = (
+    "the restored copy is kept: a restore with the same --to reuses it, kbpg restore discard removes it"
+)
+COPY_OUTDATED = (
+    "the restored copy is kept, but after a change of primary or timeline only a partial restore can use it: "
+    "a restore of the whole cluster replaces it, kbpg restore discard removes it"
+)
+COPY_LOST = "the restored copy is lost, because Patroni has begun to make it a replica"
 
 
 @contextmanager
@@ -103,10 +120,33 @@ def roll_back_cutover(runtime: Runtime, change: Cutover) -> bool:
     restore_progress(runtime, change).begin(RestorePhase.ROLL_BACK)
     with suppress(HostError):  # it may have lost power; it then gets a clone, and its old data is kept
         _put_back_old_primary_data(runtime, change)
+    if has_placeholder(runtime, change.to):  # Patroni ignores one only if it has seen no other data
+        restart_patroni_container(runtime, change.to)
     patroni_pause.resume(runtime)
-    if change.name == COPY:
-        discard_copy(runtime, change.to)
     return True
+
+
+def end_failed_cutover(runtime: Runtime, change: Cutover) -> None:
+    """Keep the copy, which is next to its host's own data, for another cutover. Raises `HostError`."""
+    if change.name == COPY:
+        check = ["sh", "-c", _INTACT_SCRIPT, "copy-intact", host_paths(runtime.context).restored_copy_dir]
+        if runtime.hosts[change.to].run(check).stdout.strip() == "intact":
+            record_kept_copy(runtime, change, directory_timestamp())
+            return
+        runtime.report(f"{change.to}: {COPY_LOST}")
+        discard_copy(runtime, change.to)
+    remove_state_files(runtime, change.to)
+
+
+def describe_kept_copy(runtime: Runtime) -> Iterator[str]:
+    """Yield what the next restore does with the copy; nothing if there is none, or if that is not known."""
+    with suppress(KbpgError):
+        change = pending_restore(runtime)
+        if change and change.stage == COPYING:
+            has_same_primary = current_primary(runtime) == (change.leaving, change.timeline)
+            yield COPY_KEPT if has_same_primary else COPY_OUTDATED
+            if has_placeholder(runtime, change.to):
+                yield f"until then {change.to} is not a replica, because its data was removed for the copy"
 
 
 def _put_back_old_primary_data(runtime: Runtime, change: Cutover) -> None:
@@ -134,6 +174,7 @@ def resumed_if_rollback_fails(runtime: Runtime, change: Cutover) -> Iterator[Non
             error.detail = (
                 *error.detail,
                 "nothing was restored: the original data is live, and Patroni was resumed",
+                f"the restored data stays on {change.to}, unless Patroni starts there and rewinds it",
             )
             error.hint = f"repair {change.to}, then run kbpg apply-all"
         raise

@@ -150,6 +150,16 @@ def restore_progress(runtime: Runtime, change: Cutover) -> RecordedProgress[Cuto
     return RecordedProgress(change, save, runtime.report, phase_field="stage")
 
 
+def record_kept_copy(runtime: Runtime, change: Cutover, stamp: str) -> None:
+    """Return to the stage `COPYING`. Raises `HostError` only for the copy's host.
+
+    The new `stamp` makes it another restore, so the file of a host that is down now cannot revive the cutover.
+    """
+    kept = replace(change, stamp=stamp, stage=COPYING)
+    names = connected_db_hosts(runtime, first=change.to)
+    RESTORE_STATE.save(runtime, reversed(names), asdict(kept), optional=set(names) - {change.to})
+
+
 def remove_state_files(runtime: Runtime, copy_on: str) -> None:
     """Raises `HostError` only for the copy's host: files left on other hosts are ignored."""
     names = connected_db_hosts(runtime, first=copy_on)
