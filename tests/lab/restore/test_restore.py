@@ -80,6 +80,33 @@ def test_a_killed_cutover_is_finished_once_the_old_primary_has_stopped(cluster):
     assert_served_without_kbpg(cluster, table, [1, 2])
 
 
+def test_the_copy_of_a_killed_cutover_is_reused(cluster):
+    table, target = create_table_in_a_new_tablespace(cluster), cluster.now()
+    cluster.insert(table, 2)
+
+    # The copy is running on its new timeline by then
+    cluster.interrupt("restore.pause-clients", "restore", "--to", target)
+    assert_served_without_kbpg(cluster, table, [1, 2])
+    assert "the restored copy is kept: a restore" in " ".join(cluster.apply().err.split())
+    assert cluster.data_directories() >= {"pgdata", "copy-restored"}
+    findings = cluster.findings()
+    assert "restore-copy" in findings
+    assert "restore-unfinished" not in findings
+    cluster.insert(table, 3)
+    cluster.assert_rows_on_every_node(table, [1, 2, 3])
+    revoked = rotate_passwords(cluster)
+
+    restored = cluster.json("restore", "--to", target)
+    assert restored["reused"]
+    assert not restored["problems"]
+    assert not cluster.accepted(revoked)
+    cluster.insert(table, 4)
+    cluster.assert_rows_on_every_node(table, [1, 4])
+    cluster.json("backup", "check")
+    cluster.json("restore", "--discard")
+    assert cluster.data_directories() == {"pgdata"}
+
+
 @contextmanager
 def restoring_until_the_copy_is_in_place(cluster, target):
     """Yield the command and the copy's host."""
@@ -99,8 +126,13 @@ def test_the_original_data_is_served_if_the_copys_host_loses_power(cluster):
         assert not cluster.rest(primary).get("pause")
         cluster.insert(table, 3)
 
-    assert "the original data is live" in cluster.apply().err
+    reported = " ".join(cluster.apply().err.split())
+    assert "the original data is live" in reported
     cluster.assert_rows_on_every_node(table, [1, 2, 3])
+    # Patroni starts with its host, and usually rewinds the copy before kbpg gets there
+    is_kept = "copy-restored" in cluster.data_directories()
+    assert ("the restored copy is kept" if is_kept else "the restored copy is lost") in reported
+    cluster.json("restore", "--discard")
     assert cluster.data_directories() == {"pgdata"}
 
 
