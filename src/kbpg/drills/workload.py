@@ -58,7 +58,8 @@ class Attempt:
     """One transaction: rows `first` to `first + rows - 1` of a client. `begun` and `ended` use the drill's clock.
 
     Reads and failed connection attempts have no rows. For an acknowledged write, `at` is the Unix time on the
-    server's clock and `timeline` is the server's timeline.
+    server's clock and `timeline` is the server's timeline, both at the last row. `held` is the seconds that the
+    client slept within the transaction.
     """
 
     client: int
@@ -70,6 +71,8 @@ class Attempt:
     error: str = ""
     at: float = 0.0
     timeline: int = 0
+    held: float = 0.0
+    proxy: str = ""
 
     @property
     def row_numbers(self) -> range:
@@ -105,7 +108,8 @@ class Client:
     """A client that writes or reads numbered rows until `request_stop`, and records each attempt.
 
     `clock` returns the seconds since the drill began, and `pause` is the seconds between attempts. With `pairs`,
-    each transaction writes two rows in two statements. Only `run` appends to `attempts`; others may read it.
+    each transaction writes two rows in two statements, and sleeps for `hold()` seconds between them. Only `run`
+    appends to `attempts`; others may read it.
     """
 
     number: int
@@ -114,11 +118,18 @@ class Client:
     clock: Callable[[], float]
     pause: float
     pairs: bool = False
+    hold: Callable[[], float] | None = None
+    retry_interval: float = RETRY_INTERVAL
 
     def __post_init__(self) -> None:
         self.name = f"{self.access} client {self.number}"
         self.attempts = list[Attempt]()
         self.last_success = float("-inf")
+        self.proxy = ""
+        """`connect` may name the proxy that it tries."""
+        self.is_holding = False
+        self._held = 0.0
+        self._is_returning = False
         self._rows = 2 if self.pairs else 1
         self._ends = threading.Event()
         self._failed = 0
@@ -136,12 +147,26 @@ class Client:
             except CLIENT_ERRORS as error:
                 self._failed += 1
                 self._record_attempt(begun, 0, AttemptOutcome.NO_CONNECTION, error)
-                self._ends.wait(RETRY_INTERVAL)
+                self._ends.wait(self.retry_interval)
                 continue
             with contextlib.suppress(*CLIENT_ERRORS), stack:
                 self._connection = connection
                 connection.add_notice_handler(self._handle_server_notice)
                 self._run_attempts(connection)
+
+    @property
+    def last_error(self) -> str:
+        return (self.attempts[-1].error if self.attempts else "") or "no response"
+
+    def success_begun_after(self, since: float) -> Attempt | None:
+        """Return the last attempt, if it began after `since` and succeeded."""
+        last = self.attempts[-1] if self.attempts else None
+        return last if last and last.begun > since and last.outcome is AttemptOutcome.ACKNOWLEDGED else None
+
+    def return_to_first_address(self) -> bool:
+        """If a failure has moved the client, make it reconnect after its next success. Return whether it has to."""
+        self._is_returning = self._failed > 0
+        return self._is_returning
 
     def request_stop(self) -> None:
         """Make the client stop after its current attempt."""
@@ -161,6 +186,10 @@ class Client:
             if not attempt(connection):
                 self._failed += 1
                 return
+            if self._is_returning:
+                self._failed = 0
+                self._is_returning = False
+                return
             self._ends.wait(self.pause)
 
     def _attempt_write(self, connection: psycopg.Connection[Any]) -> bool:
@@ -176,8 +205,10 @@ class Client:
                 told = connection.execute(INSERT_SQL, (self.number, first)).fetchone() or told
             else:
                 connection.execute("begin")
-                for n in range(first, first + self._rows):
-                    told = connection.execute(INSERT_SQL, (self.number, n)).fetchone() or told
+                connection.execute(INSERT_SQL, (self.number, first))
+                if self.hold:
+                    self._hold_transaction(connection, self.hold())
+                told = connection.execute(INSERT_SQL, (self.number, first + 1)).fetchone() or told
                 deciding = True
                 connection.execute("commit")
         except CLIENT_ERRORS as error:
@@ -191,6 +222,14 @@ class Client:
             begun, first, AttemptOutcome.UNKNOWN if self._warned else AttemptOutcome.ACKNOWLEDGED, told=told
         )
         return True
+
+    def _hold_transaction(self, connection: psycopg.Connection[Any], seconds: float) -> None:
+        connection.execute("set local idle_in_transaction_session_timeout = 0")
+        begun = self.clock()
+        self.is_holding = True
+        self._ends.wait(seconds)
+        self.is_holding = False
+        self._held = self.clock() - begun
 
     def _attempt_read(self, connection: psycopg.Connection[Any]) -> bool:
         begun = self.clock()
@@ -216,9 +255,11 @@ class Client:
     ) -> None:
         ended = self.clock()
         rows = self._rows if first else 0
+        text = _first_line(error)
         self.attempts.append(
-            Attempt(self.number, first, rows, begun, ended, outcome, _first_line(error), *told)
+            Attempt(self.number, first, rows, begun, ended, outcome, text, *told, self._held, self.proxy)
         )
+        self._held = 0.0
         if outcome is AttemptOutcome.ACKNOWLEDGED:
             self.last_success = ended
 

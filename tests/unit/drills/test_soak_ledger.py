@@ -51,6 +51,13 @@ def test_commits_in_flight_or_unknown_are_optional_and_refused_ones_forbidden():
     assert ledger.expected_rows(109) == ({(1, 1), (1, 4)}, {(1, 1), (1, 2), (1, 4)})
 
 
+def test_a_job_commits_right_after_its_last_row():
+    job = Attempt(1, 1, 2, 0, 11, AttemptOutcome.ACKNOWLEDGED, at=110, timeline=1, held=10)
+    ledger = Ledger(commits_of([job]))
+    assert ledger.expected_rows(109) == (set(), set())
+    assert ledger.expected_rows(112) == ({(1, 1), (1, 2)}, {(1, 1), (1, 2)})
+
+
 def test_lost_extra_and_duplicate_rows_are_reported():
     ledger = Ledger([commit(1), commit(2), commit(3)])
     assert ledger.mismatches([(1, 1), (1, 2)], 1.5, 3.5) == []

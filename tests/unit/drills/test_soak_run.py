@@ -3,6 +3,7 @@
 import json
 import threading
 import time
+from collections import Counter
 from contextlib import nullcontext
 from dataclasses import replace
 from datetime import datetime
@@ -11,6 +12,7 @@ from math import inf
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import psycopg
 import pytest
 from tests.fakes.small_cluster import HOSTS, context
 from tests.unit.cli.test_json_document import tables
@@ -25,7 +27,9 @@ from kbpg.drills.soak.checks import recovery_window_problems
 from kbpg.drills.soak.events import all_events
 from kbpg.drills.soak.inventory_changes import COPY_NAME
 from kbpg.drills.soak.ledger import format_timestamp
+from kbpg.drills.workload import INSERT_SQL
 from kbpg.drills.workloads.catalogue import Selection
+from kbpg.drills.workloads.mixed import Mix
 from kbpg.drills.workloads.outcomes import Outcome, Tally
 from kbpg.drills.workloads.runner import Result
 from kbpg.engine.transport.reconnecting import ReconnectingHosts
@@ -34,26 +38,65 @@ from kbpg.inventory.load import load
 BACKUP = "backup: {repositories: [{type: host}]}\n"
 
 
-class Cluster:
-    """The table and its history, kbpg's commands, the hosts, and a client's connection."""
+class Session:
+    """A client's connection. It breaks when the cluster cuts its port."""
 
-    closed = False
+    closed = broken = False
+
+    def __init__(self, cluster, port):
+        self.cluster, self.port, self.pending = cluster, port, None
+        self.cuts, self.timeline = cluster.cuts[port], cluster.timeline
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *error):
+        pass
+
+    def add_notice_handler(self, handler):
+        pass
+
+    def close(self):
+        pass
+
+    def notifies(self, timeout, stop_after=None):
+        time.sleep(0 if stop_after else timeout)
+        return ["notification"]
+
+    def execute(self, statement, row=None):
+        cluster = self.cluster
+        with cluster.lock:
+            is_stale = self.pending is not None and self.timeline != cluster.timeline
+            if is_stale or self.cuts != cluster.cuts[self.port]:
+                raise psycopg.OperationalError("cut")
+            answer = time.time(), cluster.timeline
+            if statement == "begin":
+                self.pending, self.timeline = [], cluster.timeline
+            elif statement == "commit":
+                cluster.commit(answer[0], self.pending, is_job=True)
+                self.pending = None
+            elif statement == INSERT_SQL and self.pending is None:
+                cluster.commit(answer[0], [row])
+            elif statement == INSERT_SQL:
+                self.pending.append(row)
+        return SimpleNamespace(fetchone=lambda: answer)
+
+
+class Cluster:
+    """The table and its history, kbpg's commands, and the hosts."""
 
     def __init__(self):
         self.context, self.lock, self.defect = context(BACKUP), threading.Lock(), ""
         self.rows, self.kept, self.copy, self.history, self.timeline = (), None, (), [], 1
         self.outage, self.gaps, self.off, self.dropped = False, [], set(), False
         self.applied, self.volume = [], "/"
+        self.cuts, self.committed = Counter(), 0
 
-    def add_notice_handler(self, handler):
-        pass
-
-    def execute(self, statement, row):
-        with self.lock:
-            answer = time.time(), self.timeline
-            self.rows += (row,)
-            self.history.append((answer[0], self.rows))
-        return SimpleNamespace(fetchone=lambda: answer)
+    def commit(self, at, rows, is_job=False):
+        self.committed += len(rows)
+        if not (is_job and self.defect == "job"):
+            self.rows += tuple(rows)
+        self.history.append((at, self.rows))
 
     def rows_at(self, text):
         target = inf if text == "latest" else datetime.fromisoformat(text).timestamp()
@@ -91,6 +134,10 @@ class Cluster:
                     self.context = replace(self.context, credentials=credentials)
                 case ("switchover" | "reinit", *_) if self.outage or self.defect == "refusal":
                     raise Refused("exited with code 1", detail=["error: not now"])
+                case ("switchover",):
+                    self.cuts.update([5432, 5433, *[6432] * (self.defect == "pooled")])
+                case ("credentials", "renew-tls") if self.defect == "session":
+                    self.cuts.update([5432])
         return {"leader": "db-1", "backup": "label", "schema": "restored"}
 
     def prove(self, sites, names):
@@ -107,6 +154,7 @@ class Cluster:
 
     def power_off(self, context, controller, *names):
         self.off.update(names)
+        self.cuts.update([5432, 5433, 6432])
         if self.defect == "interrupt" and self.outage:
             raise KeyboardInterrupt
         if self.defect == "gap" and self.outage:
@@ -160,8 +208,11 @@ def cluster(monkeypatch, tmp_path):
         "drills.soak.workloads.cluster": Mock(connection_limit_problem=lambda _: ""),
         "drills.soak.workloads.select_jobs": lambda *_: Selection([]),
         "drills.soak.workloads.run_jobs": fake.run_jobs,
-        "drills.soak.clients.connect_through_proxies": lambda *_: nullcontext(fake),
-        "drills.soak.clients.PAUSE": 0.005,
+        "drills.soak.state.Mix": lambda: Mix(workers=2, hold=(0.01, 0.03), idle=0.01),
+        "drills.workloads.mixed.connect_through_proxies": lambda _, port, *__: Session(fake, port),
+        "drills.workloads.mixed.find_client_programs": lambda *_: None,
+        "drills.workloads.mixed.PAUSE": 0.005,
+        "drills.workloads.mixed.POLL_INTERVAL": 0.005,
         "drills.soak.checks.UPLOAD_TIMEOUT": 0,
         "drills.soak.cluster.RECOVERY_TIMEOUT": 0,
         "operations.password_verification.verify_passwords": fake.prove,
@@ -177,11 +228,15 @@ def soak(*words):
 @pytest.mark.external
 def test_a_correct_cluster_passes_and_is_cleaned_up(cluster, capsys, tmp_path):
     assert soak("--seed", "8", "--events", "70", "--restores", "30", "--json") == 0
-    result = json.loads(capsys.readouterr().out)
+    output = capsys.readouterr()
+    result = json.loads(output.out)
+    assert "skipping the clients' dump: pg_dump 16 is neither" in output.err
+    cuts = {each["name"]: each["sessions_cut"] for each in result["events"] if each["sessions_cut"]}
+    assert (cuts["switchover"]["direct writer"], cuts["switchover"]["listener"]) == (2, 1)
     assert [set(result), set(result["events"][0])] == tables("kbpg drill soak --json")
     assert (len(result["events"]), len(result["restores"])) == (70, 30)
     assert result["restores"][0]["detail"] == f"latest: {len(cluster.rows)} rows"
-    assert result["acknowledged"] == len(cluster.history)
+    assert result["acknowledged"] == cluster.committed
     changes = {pair for pair in pairwise(cluster.applied) if pair[0] != "original"}
     assert changes == {(("etcd", 3), "original"), (("raft", 1), "original"), (("raft", 3), "original")}
     assert not (tmp_path / COPY_NAME).exists()
@@ -209,6 +264,9 @@ def test_accepting_outdated_files_fails_the_test(cluster, capsys, tmp_path):
     [
         ("short", "lost rows: 1,"),
         ("undo", "extra rows"),
+        ("job", "lost rows"),
+        ("pooled", "unannounced errors during switchover\n  request on"),
+        ("session", "unannounced errors during certificate-rotation\n  direct writer on"),
         ("promise", "failover: wrong password"),
         ("unmoved", "is not on /var/lib/docker"),
         ("gap", "lacks WAL segments A to B"),

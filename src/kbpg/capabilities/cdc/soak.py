@@ -12,6 +12,7 @@ from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.soak import cluster
 from kbpg.drills.soak.inventory_changes import changed_inventory
 from kbpg.drills.soak.state import Event, Soak, skip_reason_without_logical_wal
+from kbpg.drills.workloads.impact import Impact
 from kbpg.inventory.model import Inventory
 
 SLOT = "kbpg_soak"
@@ -61,5 +62,9 @@ def _skip_reason_for_slots(inventory: Inventory, lab: bool) -> str:
 
 
 HOOKS = DrillHooks(
-    soak_events=[Event.without_faults("logical-slot", use_slot_across_switchovers, _skip_reason_for_slots)]
+    soak_events=[
+        Event.without_faults(
+            "logical-slot", use_slot_across_switchovers, _skip_reason_for_slots, impact=Impact.SESSIONS
+        )
+    ]
 )

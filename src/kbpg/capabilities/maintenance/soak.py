@@ -9,6 +9,7 @@ from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.soak.inventory_changes import changed_inventory
 from kbpg.drills.soak.state import Event, Soak
 from kbpg.drills.undo import BOOT_TIMEOUT
+from kbpg.drills.workloads.impact import Impact
 from kbpg.inventory.model import Inventory
 
 SECTION = {"days": ["sun"], "start": "04:00", "tasks": ["certificates", "images", "reboots"]}
@@ -29,4 +30,6 @@ def _skip_reason(inventory: Inventory, lab: bool) -> str:
     return "" if lab else "it would replace the maintenance window and its last result"
 
 
-HOOKS = DrillHooks(soak_events=[Event.without_faults("maintenance", run_maintenance, _skip_reason)])
+HOOKS = DrillHooks(
+    soak_events=[Event.without_faults("maintenance", run_maintenance, _skip_reason, impact=Impact.RECONNECT)]
+)

@@ -7,6 +7,7 @@ from random import Random
 from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.soak import checks
 from kbpg.drills.soak.state import Event, Soak, skip_reason_without_logical_wal
+from kbpg.drills.workloads.impact import Impact
 from kbpg.inventory.model import Inventory
 
 UPGRADE_TARGETS = (17, 18)
@@ -37,6 +38,10 @@ def _skip_reason_without_upgrade(inventory: Inventory, lab: bool) -> str:
 
 
 UPGRADE = Event.without_faults(
-    "upgrade", _upgrade_and_undo, _skip_reason_without_upgrade, before="consensus-migration"
+    "upgrade",
+    _upgrade_and_undo,
+    _skip_reason_without_upgrade,
+    before="consensus-migration",
+    impact=Impact.SESSIONS,
 )
 HOOKS = DrillHooks(soak_events=[UPGRADE])

@@ -11,6 +11,7 @@ from kbpg.common.wait import Poll
 from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.soak import checks, cluster
 from kbpg.drills.soak.state import Event, Soak
+from kbpg.drills.workloads.impact import Impact
 from kbpg.inventory.model import Inventory
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT
 
@@ -83,8 +84,12 @@ def _skip_reason_with_standby(inventory: Inventory, event: Event) -> str:
 
 HOOKS = DrillHooks(
     soak_events=[
-        Event.without_faults("site-switchover", _switch_sites_and_back, _skip_reason_without_standby),
-        Event.without_faults("site-promotion", _promote_and_return, _skip_reason_without_lab_standby),
+        Event.without_faults(
+            "site-switchover", _switch_sites_and_back, _skip_reason_without_standby, impact=Impact.SESSIONS
+        ),
+        Event.without_faults(
+            "site-promotion", _promote_and_return, _skip_reason_without_lab_standby, impact=Impact.OUTAGE
+        ),
     ],
     soak_skip_reason=_skip_reason_with_standby,
 )

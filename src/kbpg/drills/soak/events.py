@@ -14,6 +14,7 @@ from kbpg.drills.hooks import DrillHooks, with_additions
 from kbpg.drills.soak import cluster, data_moves, inventory_changes, outdated_files, workloads
 from kbpg.drills.soak.state import Event, Soak
 from kbpg.drills.undo import BOOT_TIMEOUT
+from kbpg.drills.workloads.impact import Impact
 from kbpg.engine.capability import Capabilities
 from kbpg.inventory.model import Inventory
 from kbpg.services.layout import ETCD, PATRONI, host_paths
@@ -78,6 +79,7 @@ def _reinit_replica(soak: Soak, random: Random) -> str:
 
 def _reboot(soak: Soak, random: Random) -> str:
     host = random.choice(soak.drill_cluster.context.db_names)
+    soak.rebooted.add(host)
     soak.kbpg("reboot", "--host", host)
     soak.drill_cluster.reconnect(host, BOOT_TIMEOUT)
     return host
@@ -159,30 +161,43 @@ def _store_loss_skip_reason(inventory: Inventory, lab: bool) -> str:
 
 CORE_EVENTS = (
     Event("wal-switch", _switch_wal, count=5),
-    Event("failover", _failover, needs_healthy=True, unavailable=_skip_reason_without_power_control),
-    Event("crash", _crash_primary),
-    Event("stall", _stall_primary, needs_healthy=True),
-    Event("switchover", _switchover, count=2),
-    Event("power-loss", _power_loss, unavailable=_skip_reason_without_power_control),
-    Event("password-rotation", _rotate_passwords, count=2, needs_healthy=True),
+    Event(
+        "failover",
+        _failover,
+        needs_healthy=True,
+        unavailable=_skip_reason_without_power_control,
+        impact=Impact.OUTAGE,
+    ),
+    Event("crash", _crash_primary, impact=Impact.OUTAGE),
+    Event("stall", _stall_primary, needs_healthy=True, impact=Impact.OUTAGE),
+    Event("switchover", _switchover, count=2, impact=Impact.SESSIONS),
+    Event("power-loss", _power_loss, unavailable=_skip_reason_without_power_control, impact=Impact.OUTAGE),
+    Event("password-rotation", _rotate_passwords, count=2, needs_healthy=True, impact=Impact.PASSWORD),
     Event(
         "certificate-rotation",
         _rotate_certificates,
         needs_healthy=True,
         unavailable=_skip_reason_with_external_certificates,
     ),
-    Event("reinit", _reinit_replica),
-    Event.without_faults("reboot", _reboot),
+    Event("reinit", _reinit_replica, impact=Impact.SESSIONS),
+    Event.without_faults("reboot", _reboot, impact=Impact.SESSIONS),
     Event.without_faults(
-        "image-update", inventory_changes.replace_images_and_back, _skip_reason_outside_a_lab
+        "image-update",
+        inventory_changes.replace_images_and_back,
+        _skip_reason_outside_a_lab,
+        impact=Impact.RECONNECT,
     ),
     Event.without_faults(
         "consensus-migration",
         inventory_changes.migrate_consensus_and_back,
         inventory_changes.skip_reason_for_migration,
+        impact=Impact.SESSIONS,
     ),
     Event.without_faults(
-        "shrink-and-grow", inventory_changes.shrink_and_grow, inventory_changes.skip_reason_for_shrinking
+        "shrink-and-grow",
+        inventory_changes.shrink_and_grow,
+        inventory_changes.skip_reason_for_shrinking,
+        impact=Impact.SESSIONS,
     ),
     Event.without_faults(
         "access-rule",
@@ -193,11 +208,14 @@ CORE_EVENTS = (
         "outdated-files",
         partial(outdated_files.apply_outdated_files, _rotate_passwords),
         outdated_files.skip_reason,
+        impact=Impact.PASSWORD,
     ),
-    Event.without_faults("store-loss", lose_store, _store_loss_skip_reason),
+    Event.without_faults("store-loss", lose_store, _store_loss_skip_reason, impact=Impact.OUTAGE),
     Event.without_faults("workloads", workloads.run_one_round, workloads.skip_reason),
     Event.without_faults("ca-replacement", _replace_ca, _skip_reason_for_ca_replacement),
-    Event.without_faults("move-data", data_moves.move_to_other_volume, data_moves.skip_reason),
+    Event.without_faults(
+        "move-data", data_moves.move_to_other_volume, data_moves.skip_reason, impact=Impact.SESSIONS
+    ),
 )
 
 

@@ -39,14 +39,14 @@ class Commit:
 def commits_of(attempts: Iterable[Attempt]) -> Iterator[Commit]:
     """Yield the commits among one client's attempts, which are in order.
 
-    The server reports the time of the INSERT. The commit follows it within the duration of the attempt.
+    The server reports the time of the last INSERT. The commit follows it within the time that the client waited.
     """
     previous = -inf
     for attempt in attempts:
         rows = [(attempt.client, n) for n in attempt.row_numbers]
         if attempt.outcome is AttemptOutcome.ACKNOWLEDGED:
             previous = attempt.at
-            latest = attempt.at + (attempt.ended - attempt.begun)
+            latest = attempt.at + (attempt.ended - attempt.begun - attempt.held)
             yield from (Commit(row, attempt.at, latest, attempt.timeline) for row in rows)
         elif attempt.outcome is AttemptOutcome.UNKNOWN:
             yield from (Commit(row, previous) for row in rows)

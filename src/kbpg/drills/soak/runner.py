@@ -20,10 +20,14 @@ from kbpg.drills.run import recreate_drill_database, recreate_drill_table
 from kbpg.drills.soak import checks, cluster
 from kbpg.drills.soak.schedule import Step, schedule
 from kbpg.drills.soak.state import Event, Soak
+from kbpg.drills.workloads.impact import Impact
+from kbpg.drills.workloads.mixed import create_dumped_table
 from kbpg.engine.lock import to_user_error
 
 WINDOW_DELAY = 10.0
 """Seconds after a backup by which the recovery window must have begun; pgBackRest records whole seconds."""
+NOTABLE_WAIT = 1.0
+"""Seconds; a shorter wait of pooled clients is not printed."""
 
 
 @dataclass(frozen=True)
@@ -49,6 +53,8 @@ class Record:
     degraded: str = ""
     waited: float = 0.0
     seconds: float = 0.0
+    longest_wait: float | None = None
+    sessions_cut: dict[str, int] | None = None
 
 
 @dataclass
@@ -72,6 +78,8 @@ class Runner:
         self._report = report
         self._result = Result()
         self._began = time.monotonic()
+        self._is_recovering = False
+        """Whether client errors may still be due to an outage."""
 
     def run(self) -> Result:
         """Run until the first failure, which keeps the data. Raises `KbpgError` if the cluster is not suitable."""
@@ -99,8 +107,13 @@ class Runner:
         soak.faults.write_undo_state_file()
         recreate_drill_database(soak.drill_cluster)
         recreate_drill_table(soak.drill_cluster)
+        for statement in create_dumped_table(soak.drill_cluster.context.credentials.app_user):
+            cluster.query(soak.drill_cluster, statement)
         cluster.await_healthy(soak.drill_cluster)
         soak.clients.start()
+        for kind, reason in soak.clients.skipped.items():
+            soak.drill_cluster.report(f"skipping the clients' {kind}: {reason}")
+        soak.clients.observe()  # forgets the reports that began before their table was replicated
         soak.kbpg("backup")
         listing = soak.kbpg("backup", "list")
         soak.old_gaps = {gap["first"] for gap in listing.get("gaps", ())}
@@ -125,11 +138,13 @@ class Runner:
         if step.waits:
             record.detail = "before it started"
             cluster.await_healthy(soak.drill_cluster)
+            self._await_recovered_clients()
             checks.check_live_rows(soak)
         if soak.faults.any_active:
             record.degraded = "the repository is down"
         elif not step.waits:
             record.degraded = cluster.health_problem(soak.drill_cluster)
+            self._is_recovering |= bool(record.degraded)
         record.detail, record.waited = "", self._elapsed(record.at)
         refused = False
         try:
@@ -140,13 +155,33 @@ class Runner:
             refused = True
             record.detail = next((line for line in error.detail if line.startswith("error: ")), error.message)
         soak.clients.await_commits()
+        self._is_recovering |= step.event.impact is Impact.OUTAGE
+        if not self._is_recovering:
+            self._check_clients(step.event, record)
+        soak.rebooted.clear()
         record.outcome = "refused" if refused else "ok"
+
+    def _await_recovered_clients(self) -> None:
+        """Forget the errors of an outage. Call this only while the cluster is healthy."""
+        if self._is_recovering:
+            self._soak.clients.observe()
+            self._is_recovering = False
+
+    def _check_clients(self, event: Event, record: Record) -> None:
+        seen = self._soak.clients.observe()
+        record.longest_wait = round(seen.longest_wait, 1)
+        record.sessions_cut = {str(kind): count for kind, count in seen.cuts.items()}
+        if seen.errors or seen.longest_wait >= NOTABLE_WAIT:
+            self._soak.drill_cluster.report(f"{event.name}: {seen}")
+        if errors := seen.unannounced_errors(event.impact, self._soak.rebooted):
+            raise KbpgError(f"clients got unannounced errors during {event.name}", detail=errors)
 
     def _run_final_checks(self) -> None:
         soak = self._soak
         began = self._elapsed()
         soak.faults.clear()
         cluster.await_healthy(soak.drill_cluster)
+        self._await_recovered_clients()
         checks.check_live_rows(soak)
         for hooks in soak.drill_cluster.context.capabilities.hooks(DrillHooks):
             hooks.after_soak(soak)

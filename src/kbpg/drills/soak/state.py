@@ -12,6 +12,8 @@ from kbpg.drills.observer import DrillCluster
 from kbpg.drills.soak.clients import Clients
 from kbpg.drills.soak.faults import Faults
 from kbpg.drills.soak.ledger import Cutover, Ledger
+from kbpg.drills.workloads.impact import Impact
+from kbpg.drills.workloads.mixed import Mix
 from kbpg.engine.context import Context
 from kbpg.inventory.model import Inventory
 
@@ -26,7 +28,7 @@ class Soak:
     read_context: Callable[[], Context]
 
     def __post_init__(self) -> None:
-        self.clients = Clients(lambda: self.drill_cluster.context)
+        self.clients = Clients(lambda: self.drill_cluster.context, self.drill_cluster.controller, Mix())
         self.start = 0.0
         """The earliest recovery target. Like all times here, by the server's clock."""
         self.old_gaps: set[str] = set()
@@ -39,6 +41,8 @@ class Soak:
         self.replayed: list[tuple[float, float]] = []
         """The periods of upgrades, in which the archive has each commit later than its client saw it."""
         self.outage_end: float | None = None
+        self.rebooted: set[str] = set()
+        """The hosts that the current event has rebooted. Each may be a proxy too."""
 
     def server_time_after_commits(self) -> float:
         """Return the server's time, once every client has committed again. Raises `NotConverged`."""
@@ -71,6 +75,7 @@ class Event:
 
     `count`: how often it occurs in each round. `needs_healthy`: it always waits for a healthy cluster.
     `needs_repository`: it is never scheduled during an outage. `before`: as for a `Drill`.
+    `impact`: which client errors do not fail the test.
     """
 
     name: str
@@ -80,10 +85,24 @@ class Event:
     needs_repository: bool = False
     unavailable: SkipReason = _never_skip
     before: str = ""
+    impact: Impact = Impact.NONE
 
     @classmethod
     def without_faults(
-        cls, name: str, run: Callable[[Soak, Random], str], skip: SkipReason = _never_skip, before: str = ""
+        cls,
+        name: str,
+        run: Callable[[Soak, Random], str],
+        skip: SkipReason = _never_skip,
+        before: str = "",
+        impact: Impact = Impact.NONE,
     ) -> Event:
         """Return an event that needs both a healthy cluster and the repository."""
-        return cls(name, run, needs_healthy=True, needs_repository=True, unavailable=skip, before=before)
+        return cls(
+            name,
+            run,
+            needs_healthy=True,
+            needs_repository=True,
+            unavailable=skip,
+            before=before,
+            impact=impact,
+        )

@@ -41,7 +41,8 @@ class Selection:
 
 
 # The intervals differ, so that the jobs overlap in changing combinations. Apart from the logins, the pooled jobs and
-# writers hold at most 6 of the 12 server connections in the drill database's pool.
+# writers hold at most 6 of the 12 server connections in the drill database's pool. In a soak test, its job
+# workers hold another 4 on each of two proxies.
 JOBS = (
     Job("copy", UriKind.POOLED, clients.copy_with_conflict, 110),
     Job("copy", UriKind.DIRECT, clients.copy_with_conflict, 130),

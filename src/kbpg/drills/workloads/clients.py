@@ -117,15 +117,19 @@ def send_large_statement(route: Route) -> None:
 
 
 def run_long_report(route: Route, table: str = "pg_class", seconds: float = LONG_WAIT) -> None:
+    with route.connect() as connection:
+        query_slowly(connection, table, seconds)
+
+
+def query_slowly(connection: Connection, table: str, seconds: float) -> None:
     """Hold a snapshot and a lock on `table` in one query. Raises `RecoveryConflict` if a replica cancels it."""
     query = SQL("select (select count(*) from {}), pg_sleep({})").format(Identifier(table), seconds)
-    with route.connect() as connection:
-        try:
-            _begin_without_timeouts(connection)
-            connection.execute(query)
-            connection.execute("commit")
-        except (psycopg.errors.SerializationFailure, psycopg.errors.DeadlockDetected) as error:
-            raise RecoveryConflict(error.diag.message_primary) from error
+    try:
+        _begin_without_timeouts(connection)
+        connection.execute(query)
+        connection.execute("commit")
+    except (psycopg.errors.SerializationFailure, psycopg.errors.DeadlockDetected) as error:
+        raise RecoveryConflict(error.diag.message_primary) from error
 
 
 def stay_idle(route: Route, seconds: float = IDLE_WAIT) -> None:
@@ -146,6 +150,15 @@ def listen(route: Route, wait: float = IDLE_WAIT) -> None:
         received = listener.notifies(timeout=NOTIFICATION_TIMEOUT, stop_after=1)
         if payload not in [each.payload for each in received]:
             raise WorkloadError(f"the notification did not arrive within {NOTIFICATION_TIMEOUT:g} s")
+
+
+def await_own_notification(connection: Connection, idle: float) -> None:
+    """LISTEN, stay idle for `idle` seconds, and check that the session still receives notifications."""
+    connection.execute("listen kbpg_mixed")
+    list(connection.notifies(timeout=idle))
+    connection.execute("notify kbpg_mixed")
+    if not list(connection.notifies(timeout=NOTIFICATION_TIMEOUT, stop_after=1)):
+        raise WorkloadError(f"the notification did not arrive within {NOTIFICATION_TIMEOUT:g} s")
 
 
 def log_in_at_once(route: Route, clients: int, logins_each: int = 5) -> None:

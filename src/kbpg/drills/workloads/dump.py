@@ -1,4 +1,4 @@
-"""The workload that runs pg_dump and pg_restore on the controller."""
+"""The workloads that run pg_dump and pg_restore on the controller."""
 
 from __future__ import annotations
 
@@ -32,6 +32,14 @@ trap 'rm -r "$directory"' EXIT
 pg_dump --no-password --dbname="$1" --schema="$2" --format=directory --jobs=2 --file="$directory/dump"
 pg_restore --no-password --dbname="$1" --clean --exit-on-error --jobs=2 "$directory/dump"
 """
+_DUMP_SLOWLY = """
+IFS= read -r PGPASSWORD
+export PGPASSWORD
+conninfo=$1 seconds=$2
+shift 2
+pg_dump --no-password --dbname="$conninfo" "$@" | { sleep "$seconds"; grep -c 'database dump complete'; }
+"""
+_FAILED_LOGIN = re.compile("connection to server at .* failed")
 _LOST_CONNECTION = re.compile(
     "server closed the connection|terminating connection|SSL SYSCALL error|SSL error|SSL connection has been closed"
     "|could not (receive data from|send data to) server|connection to server was lost|no connection to the server"
@@ -81,20 +89,28 @@ def dump_and_restore(route: Route, programs: ClientPrograms) -> None:
         for table in tables:
             connection.execute(SQL("create table {} {}").format(table, numbered_rows(ROWS)))
             connection.execute(SQL("alter table {} add primary key (id)").format(table))
-        _run_programs(route, programs, schema)
+        _run_programs(route, programs, _DUMP_AND_RESTORE, schema)
         for table in tables:
             expect("rows restored", count_rows(connection, table), ROWS)
         connection.execute(SQL("drop schema {} cascade").format(Identifier(schema)))
 
 
-def _run_programs(route: Route, programs: ClientPrograms, schema: str) -> None:
+def dump_slowly(route: Route, programs: ClientPrograms, tables: Sequence[str], seconds: float) -> None:
+    """Dump tables to a reader that begins after `seconds`. Other tables are not locked, and may be dropped."""
+    options = [f"--table=public.{name}" for name in tables]
+    _run_programs(route, programs, _DUMP_SLOWLY, f"{seconds:g}", *options)
+
+
+def _run_programs(route: Route, programs: ClientPrograms, script: str, *arguments: str) -> None:
     options = conninfo_to_dict(route.conninfo.reveal())
     password = options.pop("password", "")
     conninfo = make_conninfo("", **options)
-    output = programs.run(["sh", "-c", _DUMP_AND_RESTORE, "sh", conninfo, schema], f"{password}\n".encode())
+    output = programs.run(["sh", "-c", script, "sh", conninfo, *arguments], f"{password}\n".encode())
     if output.ok:
         return
     lines = output.stderr.splitlines() or [f"pg_dump or pg_restore exited with code {output.status}"]
     if lost := next(filter(_LOST_CONNECTION.search, lines), None):
         raise Disconnected(lost)
+    if _FAILED_LOGIN.search(lines[0]):
+        raise ConnectionError(lines[0])
     raise WorkloadError(lines[0])

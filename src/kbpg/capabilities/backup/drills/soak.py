@@ -11,6 +11,7 @@ from kbpg.drills.soak import checks, cluster
 from kbpg.drills.soak.ledger import Cutover, format_timestamp
 from kbpg.drills.soak.state import Event, Soak
 from kbpg.drills.undo import BOOT_TIMEOUT, UndoStep
+from kbpg.drills.workloads.impact import Impact
 from kbpg.engine.transport.host import BackgroundProcess, Writer
 from kbpg.inventory.model import Inventory
 from kbpg.services.layout import repository_path, repository_server_name
@@ -129,6 +130,6 @@ EVENTS = (
     Event.without_faults(
         "info-file-loss", _lose_info_files, _needs_own_repository_in_a_lab, before="consensus-migration"
     ),
-    Event.without_faults("restore", _restore, before="consensus-migration"),
-    Event.without_faults("undo", _undo_restore, before="consensus-migration"),
+    Event.without_faults("restore", _restore, before="consensus-migration", impact=Impact.OUTAGE),
+    Event.without_faults("undo", _undo_restore, before="consensus-migration", impact=Impact.OUTAGE),
 )
