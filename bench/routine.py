@@ -1,9 +1,11 @@
-"""Repeat routine work under writing clients, and count what it must never cause.
+"""Repeat routine work under the soak test's mixed workload, and count what it must never cause.
 
     script/bench routine [--lab .lab] [--minutes 30] [--seed 1] [--only switchover,checkpoint] [--json FILE]
+                         [--workers 8] [--hold 3 12]
 
 The operations run in shuffled rounds on the lab's installed cluster, and `kbpg status` follows each. Standard error
-gets a line per operation, and standard output a table. Exit code 1: a count is not zero.
+gets a line per operation, and standard output a table. Exit code 1: a row is wrong, or there was an incident.
+A report or a dump that is cut when its server or HAProxy stops is counted, but is no incident.
 """
 
 from __future__ import annotations
@@ -15,21 +17,23 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import closing
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
 
 from tests.lab.harness import Lab
-from tests.lab.load import Load
 from tests.lab.snapshots import wait_until_ready
+from tests.lab.traffic import WAIT_MARGIN, Traffic, running_traffic
 
+from kbpg.common.errors import NotConverged
+from kbpg.drills.workloads.impact import ClientKind, Impact
+from kbpg.drills.workloads.mixed import Mix
 from routine_operations import Operation, Outcome, operations_for
 
-CLIENTS = 2
 COUNTS = {
     "client_errors": "unannounced client errors",
+    "long_waits": "excessive waits",
     "primary_changes": "unplanned changes of primary",
     "false_alarms": "false alarms",
     "failures": "failed operations",
@@ -54,7 +58,11 @@ class Result:
     detail: str = ""
     seconds: float = 0.0
     longest_wait: float = 0.0
+    longest_transaction: float = 0.0
+    reports_cut: int = 0
+    dumps_cut: int = 0
     client_errors: list[str] = field(default_factory=list)
+    long_waits: list[str] = field(default_factory=list)
     primary_changes: list[str] = field(default_factory=list)
     false_alarms: list[str] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
@@ -75,9 +83,14 @@ def read_primary(lab: Lab) -> Primary:
 
 
 def is_planned(before: Primary, after: Primary, outcome: Outcome) -> bool:
-    if outcome.switched_over:
-        return after.host != before.host and after.timeline == before.timeline + 1
-    return after == before
+    promotions = after.timeline - before.timeline
+    if outcome.restarted_primary_in_place:
+        return promotions <= 1
+    if outcome.switchovers == 0:
+        return after == before
+    if outcome.switchovers == 1 and after.host == before.host:
+        return False
+    return promotions == outcome.switchovers
 
 
 def status_alarms(lab: Lab) -> list[str]:
@@ -88,18 +101,23 @@ def status_alarms(lab: Lab) -> list[str]:
     return [] if status["status"] == "healthy" else [f"{status['status']}: {status['problems']}"]
 
 
-def take_errors(load: Load, outcome: Outcome) -> list[str]:
-    """Return the unannounced errors since the last call."""
-    errors = []
-    for client in load.clients:
-        taken, client.errors = client.errors, []
-        if client.proxy != outcome.disconnected_proxy:
-            errors += [f"{client.proxy}: {text}" for _, text in taken]
-    return errors
+def record_clients(result: Result, traffic: Traffic, outcome: Outcome) -> None:
+    try:
+        seen = traffic.observe()
+    except NotConverged as error:
+        result.failures.append("; ".join(error.lines()))
+        return
+    result.client_errors = seen.unannounced_errors(outcome.impact, outcome.reconnecting)
+    result.longest_wait = round(seen.longest_wait, 1)
+    result.longest_transaction = round(seen.longest_transaction, 1)
+    result.reports_cut = seen.cuts[ClientKind.REPORT]
+    result.dumps_cut = seen.cuts[ClientKind.DUMP]
+    if seen.longest_wait > seen.longest_transaction + WAIT_MARGIN:
+        result.long_waits.append(str(seen))
 
 
 def measure(
-    lab: Lab, load: Load, operation: Operation, random: Random, before: Primary
+    lab: Lab, traffic: Traffic, operation: Operation, random: Random, before: Primary
 ) -> tuple[Result, Primary]:
     """Run one operation. Return its result, and the primary afterwards."""
     result = Result(operation.name, f"{datetime.now(UTC):%H:%M:%S}")
@@ -107,19 +125,16 @@ def measure(
     try:
         outcome = operation.run(lab, random)
     except (AssertionError, OSError, subprocess.TimeoutExpired) as error:
-        outcome = Outcome()
+        outcome = Outcome(impact=Impact.SESSIONS)
         result.failures.append(str(error))
     result.detail = outcome.detail
     result.seconds = round(time.monotonic() - started, 1)
+    traffic.reload()
 
     result.false_alarms = [*outcome.alarms, *status_alarms(lab)]
     if result.incidents:
         wait_until_ready(lab)  # so that one incident is counted once
-    load.keep_writing_for(0)
-    result.client_errors = take_errors(load, outcome)
-    result.longest_wait = round(max(client.longest for client in load.clients), 1)
-    for client in load.clients:
-        client.longest = 0.0
+    record_clients(result, traffic, outcome)
     after = read_primary(lab)
     if not is_planned(before, after, outcome):
         result.primary_changes.append(f"from {before} to {after}")
@@ -133,8 +148,17 @@ def shuffled_rounds(operations: Sequence[Operation], random: Random) -> Iterator
 
 
 def table(results: Sequence[Result]) -> Iterator[str]:
-    yield f"| operation | runs | median time | longest wait | {' | '.join(COUNTS.values())} |"
-    yield "|---" * (4 + len(COUNTS)) + "|"
+    titles = [
+        "operation",
+        "runs",
+        "median time",
+        "longest pooled wait",
+        "reports cut",
+        "dumps cut",
+        *COUNTS.values(),
+    ]
+    yield f"| {' | '.join(titles)} |"
+    yield "|---" * len(titles) + "|"
     for name in sorted({each.operation for each in results}):
         yield table_row(name, [each for each in results if each.operation == name])
     yield table_row("all", results)
@@ -143,8 +167,11 @@ def table(results: Sequence[Result]) -> Iterator[str]:
 def table_row(name: str, results: Sequence[Result]) -> str:
     median = statistics.median(each.seconds for each in results)
     wait = max(each.longest_wait for each in results)
-    counts = [str(sum(len(getattr(each, count)) for each in results)) for count in COUNTS]
-    return f"| {name} | {len(results)} | {median:.1f} s | {wait:.1f} s | {' | '.join(counts)} |"
+    reports = sum(each.reports_cut for each in results)
+    dumps = sum(each.dumps_cut for each in results)
+    counts = [sum(len(getattr(each, count)) for each in results) for count in COUNTS]
+    cells = [name, len(results), f"{median:.1f} s", f"{wait:.1f} s", reports, dumps, *counts]
+    return f"| {' | '.join(map(str, cells))} |"
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -154,6 +181,15 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=1, help="determines the order of the operations")
     parser.add_argument("--only", help="names of operations, separated by commas")
     parser.add_argument("--json", type=Path, help="a file for the result of each operation")
+    parser.add_argument("--workers", type=int, default=Mix.workers, help="the number of job workers")
+    parser.add_argument(
+        "--hold",
+        type=float,
+        nargs=2,
+        default=Mix.hold,
+        metavar=("MIN", "MAX"),
+        help="seconds of a job's transaction",
+    )
     return parser.parse_args()
 
 
@@ -169,22 +205,27 @@ def main() -> int:
         operations = [each for each in operations if each.name in arguments.only.split(",")]
     random = Random(arguments.seed)  # noqa: S311
     results = []
-    with closing(Load(wait_until_ready(lab), CLIENTS)) as load:
+    mix = Mix(arguments.workers, tuple(arguments.hold))
+    with running_traffic(wait_until_ready(lab), mix) as traffic:
+        skipped = [f"Skipped the {kind}: {reason}." for kind, reason in traffic.clients.skipped.items()]
+        for line in skipped:
+            print(line, file=sys.stderr)
         primary = read_primary(lab)
         deadline = time.monotonic() + 60 * arguments.minutes
         for operation in shuffled_rounds(operations, random):
-            result, primary = measure(lab, load, operation, random, primary)
+            result, primary = measure(lab, traffic, operation, random, primary)
             results.append(result)
-            heading = f"{result.at} {len(results)} {result.operation} {result.detail} ({result.seconds} s)"
-            print(heading, *result.incidents, sep="\n  ", file=sys.stderr)
+            heading = f"{result.at} {len(results)} {result.operation} {result.detail}"
+            times = f"({result.seconds} s, pooled clients waited {result.longest_wait} s)"
+            print(f"{heading} {times}", *result.incidents, sep="\n  ", file=sys.stderr)
             if arguments.json:
                 arguments.json.write_text(json.dumps([asdict(each) for each in results], indent=2) + "\n")
             if time.monotonic() > deadline:
                 break
-        rows = load.stop()
-    print(*table(results), sep="\n")
-    print(f"\n{rows.lost} of {rows.rows} acknowledged rows were lost.")
-    return int(bool(rows.lost or any(each.incidents for each in results)))
+        mismatches = traffic.row_mismatches()
+    print(*table(results), "", *skipped, sep="\n")
+    print(f"{traffic.acknowledged} rows were acknowledged; {'; '.join(mismatches) or 'none was lost'}.")
+    return int(bool(mismatches or any(each.incidents for each in results)))
 
 
 if __name__ == "__main__":

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+import secrets
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random
 
@@ -12,6 +13,7 @@ from tests.lab.faults import primary_and_replicas, psql
 from tests.lab.harness import Lab
 
 from kbpg.drills.soak.events import SERVICE_PASSWORDS
+from kbpg.drills.workloads.impact import Impact
 from kbpg.services.layout import HAPROXY, PATRONI, PGBOUNCER
 
 SEGMENT_SIZE = 16 << 20
@@ -24,15 +26,21 @@ from pg_walfile_name_offset(pg_current_wal_insert_lsn())
 FORGET_PROBE_RESULTS = "rm -f /opt/keybuzz/postgres/data/.verified /run/kbpg-verified-patroni"
 """The next `status` then probes the node again."""
 NOT_IN_BACKGROUND = {PATRONI, HAPROXY, PGBOUNCER, "etcd"}
+RESTART_PARAMETER = "max_files_per_process"
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What an operation did, and the effects that the manual announces for it."""
+    """What an operation did, and the effects that the manual announces for it.
+
+    `reconnecting` are the proxies whose pooled clients are disconnected.
+    """
 
     detail: str = ""
-    switched_over: bool = False
-    disconnected_proxy: str | None = None
+    impact: Impact = Impact.NONE
+    switchovers: int = 0
+    restarted_primary_in_place: bool = False
+    reconnecting: tuple[str, ...] = ()
     alarms: tuple[str, ...] = ()
 
 
@@ -57,43 +65,107 @@ def restart_patroni(lab: Lab, random: Random) -> Outcome:
     lab.sh(replica, f"docker restart {PATRONI}", timeout=120)
     lab.await_streaming(90)
     lab.until(lambda: lab.rest(replica).get("state") == "running", 60, f"Patroni on {replica}")
-    return Outcome(replica)
+    return Outcome(replica, Impact.SESSIONS)
 
 
 def restart_replica(lab: Lab, random: Random) -> Outcome:
     replica = random.choice(primary_and_replicas(lab)[1:])
     lab.json("restart", "--host", replica)
-    return Outcome(replica)
+    return Outcome(replica, Impact.SESSIONS)
 
 
 def restart_primary(lab: Lab, random: Random) -> Outcome:
     primary = lab.leader()
     lab.json("restart", "--host", primary)
-    return Outcome(primary, switched_over=True)
+    return Outcome(primary, Impact.SESSIONS, switchovers=1)
+
+
+def restart_all(lab: Lab, random: Random) -> Outcome:
+    lab.json("restart")
+    return Outcome(impact=Impact.SESSIONS, switchovers=1)
+
+
+def change_parameter(lab: Lab, random: Random) -> Outcome:
+    """Set a parameter that needs a restart, or else unset it."""
+    is_set = RESTART_PARAMETER in lab.settings.get("postgresql", {}).get("parameters", {})
+    words = ("unset", RESTART_PARAMETER) if is_set else ("set", f"{RESTART_PARAMETER}=1100")
+    lab.json("config", *words)
+    return Outcome(" ".join(words), Impact.SESSIONS, switchovers=1)
+
+
+def reboot_db_host(lab: Lab, random: Random) -> Outcome:
+    return reboot(lab, random.choice(lab.db))
+
+
+def reboot_proxy(lab: Lab, random: Random) -> Outcome:
+    return reboot(lab, random.choice(lab.proxies))
+
+
+def reboot(lab: Lab, host: str) -> Outcome:
+    is_primary = host == lab.leader()
+    lab.json("reboot", "--host", host)
+    return Outcome(host, Impact.SESSIONS, switchovers=int(is_primary), reconnecting=(host,))
 
 
 def switchover(lab: Lab, random: Random) -> Outcome:
-    return Outcome(f"to {lab.json('switchover')['leader']}", switched_over=True)
+    return Outcome(f"to {lab.json('switchover')['leader']}", Impact.SESSIONS, switchovers=1)
 
 
 def replace_container(lab: Lab, host: str, container: str) -> None:
     """Change an option by hand, so that `apply-all` restarts the service as it does for a new image."""
-    before = lab.started()[host, container]
+    before = lab.started()
     lab.sh(host, f"docker update --restart always {container}")
     lab.apply()
-    assert lab.started()[host, container] != before, f"{container} was not restarted on {host}"
+    assert_replaced(lab, before, [host], container)
+
+
+def assert_replaced(
+    lab: Lab, before: dict[tuple[str, str], str], hosts: Sequence[str], container: str
+) -> None:
+    after = lab.started()
+    for host in hosts:
+        assert after[host, container] != before[host, container], f"{container} was not restarted on {host}"
 
 
 def restart_haproxy(lab: Lab, random: Random) -> Outcome:
     proxy = random.choice(lab.proxies)
     replace_container(lab, proxy, HAPROXY)
-    return Outcome(proxy)
+    return Outcome(proxy, Impact.SESSIONS)
+
+
+def set_new_revision(lab: Lab) -> str:
+    """`kbpg images update` does this only if packages have changed, which in a lab they seldom have."""
+    revision = f"routine-{secrets.token_hex(4)}"
+    lab.set("build", revision=revision)
+    return revision
+
+
+def replace_haproxy_image(lab: Lab, random: Random) -> Outcome:
+    """The former image returns afterwards, so that no other step is left with a pending change."""
+    inventory = lab.inventory.read_text()
+    before = lab.started()
+    set_new_revision(lab)
+    try:
+        lab.json("step", "03")
+        assert_replaced(lab, before, lab.proxies, HAPROXY)
+    finally:
+        lab.inventory.write_text(inventory)
+    lab.json("step", "03")
+    return Outcome("and back", Impact.SESSIONS)
+
+
+def update_images(lab: Lab, random: Random) -> Outcome:
+    before = lab.started()
+    revision = set_new_revision(lab)
+    lab.apply()
+    assert_replaced(lab, before, lab.db, PATRONI)
+    return Outcome(revision, Impact.SESSIONS, switchovers=1, reconnecting=lab.proxies)
 
 
 def restart_pgbouncer(lab: Lab, random: Random) -> Outcome:
     proxy = random.choice(lab.proxies)
     replace_container(lab, proxy, PGBOUNCER)
-    return Outcome(proxy, disconnected_proxy=proxy)
+    return Outcome(proxy, reconnecting=(proxy,))
 
 
 def restart_background_service(lab: Lab, random: Random) -> Outcome:
@@ -118,7 +190,12 @@ def rotate_certificates(lab: Lab, random: Random) -> Outcome:
 def rotate_password(lab: Lab, random: Random) -> Outcome:
     kind = random.choice(["app", "rest", *SERVICE_PASSWORDS])
     lab.json("credentials", "rotate", kind)
-    return Outcome(kind)
+    return Outcome(kind, Impact.PASSWORD if kind == "app" else Impact.NONE)
+
+
+def rotate_raft_password(lab: Lab, random: Random) -> Outcome:
+    lab.json("credentials", "rotate", "raft")
+    return Outcome(impact=Impact.SESSIONS, restarted_primary_in_place=True)
 
 
 def back_up(lab: Lab, random: Random) -> Outcome:
@@ -150,10 +227,16 @@ def operations_for(lab: Lab) -> list[Operation]:
     """Return those that apply to the lab's inventory. The quick ones occur more often."""
     settings = lab.settings
     operations = [
-        Operation("checkpoint", checkpoint, count=12),
+        Operation("checkpoint", checkpoint, count=4),
         Operation("switchover", switchover, count=3),
         Operation("restart-replica", restart_replica),
         Operation("restart-primary", restart_primary),
+        Operation("restart-all", restart_all),
+        Operation("config-restart", change_parameter),
+        Operation("reboot-db", reboot_db_host),
+        Operation("reboot-proxy", reboot_proxy),
+        Operation("haproxy-image", replace_haproxy_image),
+        Operation("update-images", update_images),
         Operation("restart-patroni", restart_patroni),
         Operation("restart-haproxy", restart_haproxy),
         Operation("restart-pgbouncer", restart_pgbouncer),
@@ -163,8 +246,10 @@ def operations_for(lab: Lab) -> list[Operation]:
         Operation("diagnose", diagnose),
     ]
     if settings.get("consensus") == "etcd":
-        operations.append(Operation("restart-etcd", restart_etcd, count=10))
+        operations.append(Operation("restart-etcd", restart_etcd, count=4))
+    else:
+        operations.append(Operation("rotate-raft", rotate_raft_password))
     if "backup" in settings:
         operations.append(Operation("backup", back_up, count=2))
-        operations.append(Operation("restart-background", restart_background_service, count=4))
+        operations.append(Operation("restart-background", restart_background_service, count=2))
     return operations
