@@ -165,7 +165,10 @@ def test_the_client_programs_get_the_password_only_in_the_environment(
 
     with pytest.raises(WorkloadError, match=message) as raised:
         dump._run_programs(
-            proxy_routes(context())[UriKind.DIRECT], dump.ClientPrograms(LocalHost()), "scratch"
+            proxy_routes(context())[UriKind.DIRECT],
+            dump.ClientPrograms(LocalHost()),
+            dump._DUMP_AND_RESTORE,
+            "scratch",
         )
 
     assert classify(raised.value) is outcome
