@@ -13,6 +13,7 @@ from tests.lab.windows import open_window
 from kbpg.drills.lab.images import choose_pgvector, ensure_base_images
 
 SPARE_VOLUME = "/var/lib/docker"
+CUT_COMMAND = r"kbpg [^\n;]*--cut-transactions"
 
 
 @dataclass(frozen=True)

@@ -10,12 +10,10 @@ from tests.lab.faults import primary_and_replicas
 from tests.lab.harness import PROXIES, killed_on_exit
 from tests.lab.hints import Terminal
 from tests.lab.load import no_client_errors, writing
-from tests.lab.planned_work import long_transaction
+from tests.lab.planned_work import CUT_COMMAND, long_transaction
 from tests.lab.traffic import mixed_traffic
 
 from kbpg.drills.workloads.impact import Impact
-
-CUT_COMMAND = r"kbpg [^\n;]*--cut-transactions"
 
 
 def read_until(process, text):
