@@ -204,6 +204,9 @@ pgbouncer:
   #max_prepared_statements: 200
   # How long a query may wait for a server connection; should be longer than a failover takes. 0: no timeout.
   #query_wait_timeout: 60
+  # How long clients are paused at most while open transactions finish before a planned restart; up to a quarter of
+  # query_wait_timeout. null: 15, or that quarter if it is less.
+  #transaction_wait: null
   # Whether the superuser may connect through PgBouncer.
   #superuser_access: true
   # When the session state (settings, locks, temporary tables) of a server connection is reset:

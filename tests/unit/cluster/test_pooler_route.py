@@ -17,7 +17,8 @@ OTHER = "192.0.2.22"
 def remaining_after(monkeypatch, show):
     monkeypatch.setattr(pgbouncer, "run_show_command", lambda context, host, what: show(what))
     proxies = [SimpleNamespace(name="a", address="192.0.2.21"), SimpleNamespace(name="b", address=OTHER)]
-    context = SimpleNamespace(inventory=SimpleNamespace(proxies=proxies))
+    pooler = SimpleNamespace(transaction_wait_seconds=15)
+    context = SimpleNamespace(inventory=SimpleNamespace(proxies=proxies, pgbouncer=pooler))
     return await_local_routes(SimpleNamespace(context=context, hosts={"a": None}), ["a", "b"])
 
 

@@ -385,7 +385,8 @@ def test_a_run_without_a_window_does_not_try_again(cluster, clock):
     assert not cluster.rebooted
 
 
-def test_a_window_cuts_transactions_if_the_inventory_says_so(cluster, clock, monkeypatch):
+@pytest.mark.parametrize("is_first_window", [True, False], ids=["new window", "only this key is new"])
+def test_a_window_cuts_transactions_if_the_inventory_says_so(cluster, clock, monkeypatch, is_first_window):
     terminated = []
 
     def terminate(runtime, sessions):
@@ -394,8 +395,12 @@ def test_a_window_cuts_transactions_if_the_inventory_says_so(cluster, clock, mon
 
     monkeypatch.setattr("kbpg.cluster.session_rule.terminate_transactions", terminate)
     cluster.edit("[reboots]", "[reboots], cut_transactions: true")
+    if is_first_window:
+        for host in cluster.hosts.values():
+            del host.files[STATE]
     cluster.kbpg("apply-all")
     hold_transaction(cluster, clock)
+    clock.after(100, lambda: OBSTACLES["too little time"](cluster))
     cluster.kbpg("maintenance run")
     assert (terminated, cluster.rebooted) == ([71], ["db-2", "db-1", "px-1"])
 

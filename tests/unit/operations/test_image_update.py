@@ -585,7 +585,7 @@ def refuse(*_):
 
 def assert_postponed_without_blame(cluster):
     result = cluster.update()
-    assert (result.outcome, result.error.detail) == (Outcome.POSTPONED, ("db-1: pid 71",))
+    assert (result.outcome, result.error.detail[0]) == (Outcome.POSTPONED, "db-1: pid 71")
     assert cluster.versions(DATABASES) == {"1"}
     state = cluster.records.record.images
     assert (state.failed_at, state.unfinished) == (None, None)

@@ -43,7 +43,8 @@ def test_paused_cluster_is_not_rebooted():
 
 @pytest.fixture
 def commands(monkeypatch):
-    """The cluster is healthy, and every command succeeds."""
+    """The cluster is healthy, every command succeeds, and and a host goes down at once."""
+    monkeypatch.setattr("kbpg.operations.reboot.SHUTDOWN_TIMEOUT", 0)
     for name in ("OneNodeAtATime", "_await_proxies", "try_checkpoint"):
         monkeypatch.setattr(f"kbpg.operations.reboot.{name}", Mock())
     monkeypatch.setattr(FakeHost, "run", Mock(return_value=Output(0, "")))

@@ -745,11 +745,13 @@ def restarting(patroni: Patroni, *states: str) -> Runtime:
     """
     patroni.answers = iter([(503, "restart failed")])
     before = replace(NODE.parse(200, {"state": "running", "role": "replica"}), started="12:00")
-    views = iter([before, before, *(replace(before, state=state, started="12:05") for state in states)])
+    views = iter(
+        [before, before, before, *(replace(before, state=state, started="12:05") for state in states)]
+    )
     there = runtime("db-3", scenario(patroni))
 
     def look(wanted: Mapping[str, Sequence[Fact[object]]]) -> None:
-        if NODE in wanted["db-3"]:
+        if NODE in wanted.get("db-3", ()):
             there.facts._knowledge.put("db-3", {NODE.key: next(views)})
 
     return replace(there, refresh=look)

@@ -18,6 +18,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import Placed, Runtime, Stage, StartFailed, Status, Step
 from kbpg.engine.run import Run
 from kbpg.engine.transport.host import Output, Reader
+from kbpg.services.haproxy import CheckedFact
 from kbpg.steps import s03_haproxy
 from kbpg.steps.images import proxy_images
 from kbpg.steps.resources.container import LoadedConfiguration
@@ -142,6 +143,7 @@ def test_higher_connection_and_memory_limits_need_only_a_reload(scenario: Scenar
 
 
 def test_check_uses_a_one_off_container_if_the_image_differs(scenario: Scenario) -> None:
+    scenario.host.answers[CheckedFact] = lambda *_: Output(0, "1\n# srv_name srv_check_status\ndb-1 15\n")
     scenario.host.containers["haproxy"]["Config"]["Labels"]["kbpg.inputs"] = "0" * 64
     scenario.set(context("haproxy: {max_connections: 777}\n"))
     scenario.answers = ["Success=1\n"]
