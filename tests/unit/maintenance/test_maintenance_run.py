@@ -400,7 +400,7 @@ def test_a_window_cuts_transactions_if_the_inventory_says_so(cluster, clock, mon
             del host.files[STATE]
     cluster.kbpg("apply-all")
     hold_transaction(cluster, clock)
-    clock.after(100, lambda: OBSTACLES["too little time"](cluster))
+    monkeypatch.setattr(window_run.WindowRun, "await_short_transactions", lambda *_: False)
     cluster.kbpg("maintenance run")
     assert (terminated, cluster.rebooted) == ([71], ["db-2", "db-1", "px-1"])
 
