@@ -135,6 +135,7 @@ PLANNED_WORK = (
 TESTED_ELSEWHERE = {
     "credentials resume-rotation": "a refusal halfway prints it: tests/lab/long_transactions",
     "diagnose repair": "it runs the steps, as apply-all does",
+    "upgrade prepare": "it is the first part of upgrade",
     "site switchover": "it needs two sites: tests/lab/two_sites",
 }
 

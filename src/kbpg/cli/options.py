@@ -220,6 +220,7 @@ COMMANDS_THAT_CUT = frozenset(
         "site switchover",
         "switchover",
         "upgrade",
+        "upgrade prepare",
         "upgrade undo",
     }
 )

@@ -105,8 +105,7 @@ def _drain(runtime: Runtime, rule: SessionRule, clients: PoolerPause) -> None:
         )
     runtime.expect_downtime(rule.limit)
     clients.pause()
-    if runtime.context.transactions.may_cut:
-        rule.cut_or_refuse(rule.older_than(rule.limit))
+    rule.cut_long_transactions()
     ends = clients.since + max(rule.limit, clients.short_timeout)
     is_paused = clients.wait_until_paused(ends)
     was_quick = time.monotonic() - clients.since <= QUIET_SECONDS

@@ -15,7 +15,7 @@ from dataclasses import replace
 
 from kbpg.common.errors import LongTransactions
 from kbpg.common.wait import Poll
-from kbpg.engine.model import Interruption, Runtime
+from kbpg.engine.model import STOPS_PRIMARY, Interruption, Runtime
 from kbpg.services.client_sessions import ClientSession, SessionReader, terminate_transactions
 from kbpg.services.patroni import read_nodes
 
@@ -57,6 +57,13 @@ def require_short_transactions(
         interruption = replace(interruption, primary=False)
     if interruption and not runtime.context.transactions.may_cut:
         SessionRule(runtime, interruption, without).await_open_transactions()
+
+
+def await_or_cut_transactions(runtime: Runtime) -> None:
+    """For work that cannot begin until the open transactions have ended. Raises `LongTransactions`."""
+    rule = SessionRule(runtime, STOPS_PRIMARY)
+    rule.await_open_transactions()
+    rule.cut_long_transactions()
 
 
 def _is_standby_site(runtime: Runtime) -> bool:
@@ -118,6 +125,10 @@ class SessionRule:
         if not self._policy.may_cut:
             raise self._refusal(old)
 
+    def cut_long_transactions(self) -> None:
+        if self._policy.may_cut:
+            self.cut_or_refuse(self.older_than(self.limit))
+
     def cut_or_refuse(self, sessions: Sequence[ClientSession]) -> None:
         """Terminate these blocking transactions, or raise `LongTransactions`, even if none could be listed."""
         if not self._policy.may_cut:
@@ -128,8 +139,7 @@ class SessionRule:
     def _refusal(self, sessions: Sequence[ClientSession]) -> LongTransactions:
         subject = f"{len(sessions)} transactions" if len(sessions) > 1 else "a transaction"
         return LongTransactions(
-            f"cannot stop {self._interruption}: {subject} did not finish within {self.limit:g} s "
-            "(pgbouncer.transaction_wait)",
+            f"cannot continue: {subject} did not finish within {self.limit:g} s (pgbouncer.transaction_wait)",
             detail=_listing(sessions) or ["PgBouncer has one open, but its node could not be queried"],
             command=self._policy.cut_command,
         )

@@ -241,15 +241,6 @@ class Interruption:
     def __bool__(self) -> bool:
         return self != Interruption()
 
-    def __str__(self) -> str:
-        if self.primary:
-            return "the primary"
-        if both := self.haproxies & self.pgbouncers:
-            return f"the proxy on {', '.join(sorted(both))}"
-        if self.haproxies:
-            return f"HAProxy on {', '.join(sorted(self.haproxies))}"
-        return f"PgBouncer on {', '.join(sorted(self.pgbouncers))}"
-
 
 STOPS_PRIMARY: Final = Interruption(primary=True)
 

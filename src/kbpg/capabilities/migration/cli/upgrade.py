@@ -25,7 +25,7 @@ from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
 from kbpg.cluster.session_rule import require_short_transactions
 from kbpg.common.errors import Refused, UsageError
-from kbpg.engine.model import STOPS_PRIMARY, Interruption, Runtime
+from kbpg.engine.model import STOPS_PRIMARY, Runtime
 from kbpg.engine.needs import ANY_SITE, READ_REACHABLE_HOSTS, Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
 from kbpg.inventory.model import Inventory
@@ -284,7 +284,7 @@ def _run_upgrade(
         require_no_obstacles(console, obstacles)
         console.log(_announce(inventory, state, first))
         require_confirmation(options, console, f"upgrade to PostgreSQL {to}?")
-        require_short_transactions(runtime, Interruption(primary=not prepare))
+        require_short_transactions(runtime, STOPS_PRIMARY)
         console.show_spinner("upgrade")
         sides = Sides(runtime, state, sites.standby, skip_checksums=skip_checksums)
         waits = upgrade.start(sides, first)

@@ -40,7 +40,7 @@ from kbpg.capabilities.migration.services.state import (
 from kbpg.cluster.clone_size import read_data_size
 from kbpg.cluster.replica_drain import draining_replica
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
-from kbpg.cluster.session_rule import require_short_transactions
+from kbpg.cluster.session_rule import await_or_cut_transactions, require_short_transactions
 from kbpg.cluster.switchover import is_standby_leader
 from kbpg.common.errors import HostError, KbpgError, LongTransactions, NotConverged, Refused, UsageError
 from kbpg.common.meter import Meter, StallTimer
@@ -154,6 +154,7 @@ def _update_monitoring(sides: Sides) -> None:
 def _build_follower(sides: Sides, first: str) -> None:
     old = sides.state.old.major
     new = sides.state.new.major
+    await_or_cut_transactions(sides.serving)  # a new slot waits for all of them
     sides.begin(UpgradePhase.PUBLISH)
     sides.record(databases=tuple(sides.call(old, Publish(sides.server))))
     sides.begin(UpgradePhase.CREATE_SLOTS)
