@@ -93,7 +93,7 @@ def test_a_direct_transaction_from_before_the_pause_is_waited_for(traffic):
 def test_a_long_transaction_is_refused_without_a_pause(traffic, pooled):
     start_workers(traffic)
     pid = traffic.begin(age=600, pooled=pooled)
-    with pytest.raises(LongTransactions, match="cannot stop the primary: a transaction") as raised:
+    with pytest.raises(LongTransactions, match="a transaction did not finish") as raised:
         stop_primary(traffic)
     (listed,) = raised.value.detail
     assert listed.startswith(f"db-1: pid {pid} ")

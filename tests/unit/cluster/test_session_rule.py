@@ -101,7 +101,7 @@ def test_the_refusal_names_the_transaction_and_the_command(traffic, clock):
     with pytest.raises(LongTransactions) as raised:
         require_short_transactions(traffic.runtime(), STOPS_PRIMARY)
     assert raised.value.message == (
-        "cannot stop the primary: a transaction did not finish within 15 s (pgbouncer.transaction_wait)"
+        "cannot continue: a transaction did not finish within 15 s (pgbouncer.transaction_wait)"
     )
     assert raised.value.detail == (
         "db-1: pid 71 (shop in orders, worker; idle in transaction, transaction open for 630 s), "
