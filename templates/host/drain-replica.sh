@@ -9,4 +9,9 @@ set_state() {
 set_state drain
 echo kbpg-drain:started
 timeout "$seconds" cat >/dev/null
-set_state ready
+# A stopped HAProxy forgets the state by itself
+for _ in $(seq 60); do
+  set_state ready && break
+  [ "$(timeout -k 1 5 docker inspect --format '{{.State.Running}}' "$container" 2>/dev/null)" != false ] || break
+  sleep 1
+done

@@ -12,7 +12,7 @@ from tests.fakes.small_cluster import PROXIES, context
 from kbpg.cluster import client_pause, pooler_pause, session_rule
 from kbpg.engine.context import TransactionPolicy
 from kbpg.engine.facts import NotKnown
-from kbpg.services.client_sessions import PooledBackendsFact, SessionRow, SessionRowsFact
+from kbpg.services.client_sessions import PooledBackend, PooledBackendsFact, SessionRow, SessionRowsFact
 from kbpg.services.docker import PROXY_CONTAINERS
 from kbpg.services.haproxy import HaproxyFact, Server
 
@@ -117,7 +117,8 @@ class Traffic(Simulation):
             rows = [self._row(each) for each in self._connected() if each.node == host]
             return NotKnown("no response") if host in self.unreadable else rows
         if isinstance(fact, PooledBackendsFact):
-            return {(each.pid, "shop") for each in self._connected() if each.pooled and each.proxy == host}
+            pooled = [each for each in self._connected() if each.pooled and each.proxy == host]
+            return {PooledBackend(5432 if each.node == "db-1" else 5433, each.pid, "shop") for each in pooled}
         if isinstance(fact, HaproxyFact):
             states = {name: "UP" if name in self.replicas_up[host] else "DOWN" for name in ("db-2", "db-3")}
             replicas = [Server("replicas", name, status, "") for name, status in states.items()]

@@ -97,33 +97,50 @@ class SessionRule:
     def blocking(self) -> list[ClientSession]:
         return [each for each in self.sessions if is_blocking(each, self._interruption)]
 
+    @property
+    def _disconnected(self) -> list[ClientSession]:
+        return [each for each in self.sessions if is_disconnected(each, self._interruption)]
+
     def older_than(self, seconds: float) -> list[ClientSession]:
         return [each for each in self.blocking if each.seconds > seconds]
 
     def await_open_transactions(self) -> None:
         """Wait until the blocking transactions that are open now have ended. Raises `LongTransactions`."""
-        self._await_none_older_than(lambda waited: max(QUIET_SECONDS, min(waited, self.limit)))
+        self._await(lambda waited: self._to_wait_for(min(waited, self.limit)))
 
     def await_quiet_instant(self) -> None:
         """Wait for `limit` for an instant without an old transaction, and then only for one without a long one.
 
-        Raises `LongTransactions`.
+        The transactions that are not blocking get their time meanwhile. Raises `LongTransactions`.
         """
-        self._await_none_older_than(lambda waited: QUIET_SECONDS if waited < self.limit else self.limit)
 
-    def _await_none_older_than(self, age_after: Callable[[float], float]) -> None:
+        def unfinished(waited: float) -> list[ClientSession]:
+            blocking = self._to_wait_for(QUIET_SECONDS if waited < self.limit else self.limit)
+            others = [each for each in self._disconnected if not is_blocking(each, self._interruption)]
+            return [*blocking, *(each for each in others if each.seconds > waited)]
+
+        self._await(unfinished)
+
+    def _to_wait_for(self, age: float) -> list[ClientSession]:
+        """Leave out the long transactions if they will be cut."""
+        return [
+            each for each in self.older_than(age) if each.seconds <= self.limit or not self._policy.may_cut
+        ]
+
+    def _await(self, unfinished_after: Callable[[float], Sequence[ClientSession]]) -> None:
         began = time.monotonic()
-        for attempt, _ in enumerate(Poll(self.max_wait, POLL_INTERVAL)):
+        has_reported = False
+        for _ in Poll(self.max_wait, POLL_INTERVAL):
+            waited = time.monotonic() - began
             self.read_sessions()
-            old = self.older_than(age_after(time.monotonic() - began))
-            if self._policy.may_cut:
-                old = [each for each in old if each.seconds <= self.limit]
-            if not old:
+            unfinished = unfinished_after(waited)
+            if not unfinished:
                 return
-            if attempt == 0:
-                self._runtime.report(f"waiting for open transactions to finish, such as {old[0]}")
-        if not self._policy.may_cut:
-            raise self._refusal(old)
+            if not has_reported and unfinished[0].seconds > QUIET_SECONDS:
+                self._runtime.report(f"waiting for open transactions to finish, such as {unfinished[0]}")
+                has_reported = True
+        if long := self._to_wait_for(self.limit):
+            raise self._refusal(long)
 
     def cut_long_transactions(self) -> None:
         if self._policy.may_cut:
@@ -146,11 +163,7 @@ class SessionRule:
 
     def report_disconnects(self, paused: Collection[str] = ()) -> None:
         """Report the sessions that the interruption will close. The PgBouncers in `paused` have released theirs."""
-        sessions = [
-            each
-            for each in self.sessions
-            if is_disconnected(each, self._interruption) and each.pgbouncer not in paused
-        ]
+        sessions = [each for each in self._disconnected if each.pgbouncer not in paused]
         transactions = [each for each in sessions if each.in_transaction]
         self._report_list("warning: these transactions may be cut:", transactions)
         if idle := len(sessions) - len(transactions):

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kbpg.common.local import DEFAULT_INVENTORY, INVENTORY_VARIABLE, STATE_DIRECTORY, format_kbpg_command
+from kbpg.common.secret import MASK
 from kbpg.engine.capability import Capabilities
 from kbpg.engine.transport.options import ConnectOptions
 
@@ -79,6 +80,8 @@ class Options(ConnectOptions):
         """The command that does the remaining work, and terminates long transactions."""
         if self.continuation:
             return format_kbpg_command(self.inventory_path, *self.continuation, CUT_TRANSACTIONS_FLAG)
+        if any(MASK in word for word in self.words):
+            return f"repeat the command with {CUT_TRANSACTIONS_FLAG}"
         end_of_options = self.words.index("--") if "--" in self.words else len(self.words)
         words = [*self.words[:end_of_options], CUT_TRANSACTIONS_FLAG, *self.words[end_of_options:]]
         return shlex.join(["kbpg", *words])

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
-from kbpg.common.errors import HostError, KbpgError, NotConverged, WriteOutage
+from kbpg.common.errors import HostError, KbpgError, LongTransactions, NotConverged, WriteOutage
 from kbpg.common.parallel import parallel_map
 from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.engine.canary import RecordedChange, RollbackLog, RollbackResult, WriteCanary
@@ -194,7 +194,7 @@ def _fix_resource(
         host.ran.clear()
     try:
         found.placed.resource.fix(runtime, found.change)
-    except HostError:
+    except (HostError, LongTransactions):
         raise
     except KbpgError as error:
         error.detail = (*error.detail, *collect_failure_details(found, runtime))

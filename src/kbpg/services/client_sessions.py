@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from kbpg.common.text import escape_unprintable
-from kbpg.engine.facts import SqlFact, merge_facts
+from kbpg.engine.facts import NotKnown, SqlFact, merge_facts
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport import sql
 from kbpg.engine.transport.sql import Login
@@ -51,11 +52,18 @@ class SessionRowsFact(SqlFact[Sequence[SessionRow]]):
         return [SessionRow(*row) for row in rows]
 
 
-class PooledBackendsFact(pgbouncer.ConsoleFact[Collection[tuple[int, str]]]):
-    """The pid and the role of each of PgBouncer's server connections."""
+class PooledBackend(NamedTuple):
+    """A server connection of PgBouncer. `port` is HAProxy's, because PgBouncer does not know the node."""
 
-    def read(self, console: pgbouncer.AdminConsole) -> Collection[tuple[int, str]]:
-        return {(int(row["remote_pid"]), str(row["user"])) for row in console.show("SERVERS")}
+    port: int
+    pid: int
+    role: str
+
+
+class PooledBackendsFact(pgbouncer.ConsoleFact[Collection[PooledBackend]]):
+    def read(self, console: pgbouncer.AdminConsole) -> Collection[PooledBackend]:
+        servers = console.show("SERVERS")
+        return {PooledBackend(int(row["port"]), int(row["remote_pid"]), str(row["user"])) for row in servers}
 
 
 @dataclass(frozen=True)
@@ -93,44 +101,60 @@ class ClientSession:
 class SessionReader:
     """Reads the sessions on `nodes`. Those that come through a proxy other than `proxies` count as direct.
 
-    A host that does not respond is not queried again, because clients may be paused meanwhile.
+    A host that fails the first query is not queried again, because clients may be paused meanwhile. After a later
+    failure, a node's sessions count as unchanged.
     """
 
     def __init__(self, runtime: Runtime, nodes: Collection[str], proxies: Collection[str]) -> None:
         context = runtime.context
         self._runtime = runtime
-        self._rows = SessionRowsFact(context.superuser_login())
-        self._pooled = PooledBackendsFact(pgbouncer.console_login(context))
+        self._ports = context.inventory.ports
+        self._rows_fact = SessionRowsFact(context.superuser_login())
+        self._pooled_fact = PooledBackendsFact(pgbouncer.console_login(context))
         self._nodes = [name for name in nodes if name in runtime.hosts]
-        self._poolers = [name for name in proxies if name in runtime.hosts]
         self._proxy_by_address = {str(context.inventory.host(name).address): name for name in proxies}
-        self.unreadable_nodes: list[str] = []
+        self._rows: dict[str, Sequence[SessionRow]] = {}
+        self._pooled: dict[str, Collection[PooledBackend]] = {}
+        self._poolers = [name for name in proxies if name in runtime.hosts]
+        self._is_first_read = True
+
+    @property
+    def unreadable_nodes(self) -> list[str]:
+        return [name for name in self._nodes if name not in self._rows]
 
     def read(self) -> list[ClientSession]:
         """Return the sessions, those with the oldest transactions first."""
-        queries = merge_facts(
-            dict.fromkeys(self._nodes, (self._rows,)), dict.fromkeys(self._poolers, (self._pooled,))
-        )
-        facts = self._runtime.refresh_facts(queries)
-        self.unreadable_nodes += [name for name in self._nodes if facts.get_or_none(self._rows, name) is None]
-        self._nodes = [name for name in self._nodes if name not in self.unreadable_nodes]
-        self._poolers = [name for name in self._poolers if facts.get_or_none(self._pooled, name) is not None]
-        pooler_by_backend = {
-            backend: name for name in self._poolers for backend in facts.get(self._pooled, name)
-        }
-        sessions = [
-            self._trace(node, row, pooler_by_backend)
-            for node in self._nodes
-            for row in facts.get(self._rows, node)
-        ]
+        self._refresh()
+        sessions = [self._trace(node, row) for node, rows in self._rows.items() for row in rows]
         return sorted(filter(_is_application, sessions), key=lambda each: -each.seconds)
 
-    def _trace(
-        self, node: str, row: SessionRow, pooler_by_backend: Mapping[tuple[int, str], str]
-    ) -> ClientSession:
+    def _refresh(self) -> None:
+        nodes = self._nodes if self._is_first_read else list(self._rows)
+        poolers = self._poolers if self._is_first_read else list(self._pooled)
+        self._is_first_read = False
+        facts = self._runtime.refresh_facts(
+            merge_facts(
+                dict.fromkeys(nodes, (self._rows_fact,)), dict.fromkeys(poolers, (self._pooled_fact,))
+            )
+        )
+        for name in nodes:
+            with suppress(NotKnown):
+                self._rows[name] = facts.get(self._rows_fact, name)
+        for name in poolers:
+            with suppress(NotKnown):
+                self._pooled[name] = facts.get(self._pooled_fact, name)
+
+    def _trace(self, node: str, row: SessionRow) -> ClientSession:
         haproxy = self._proxy_by_address.get(row.address or "")
-        pooler = pooler_by_backend.get((row.pid, row.role)) if haproxy else None
-        return ClientSession(node, row, haproxy, pooler)
+        return ClientSession(node, row, haproxy, self._find_pooler(row) if haproxy else None)
+
+    def _find_pooler(self, row: SessionRow) -> str | None:
+        """Nodes use the same pids. The read-only port reaches the primary too, if no replica takes reads."""
+        ports = [self._ports.replicas, self._ports.primary] if row.is_on_primary else [self._ports.replicas]
+        backends = [PooledBackend(port, row.pid, row.role) for port in ports]
+        return next(
+            (name for name, own in self._pooled.items() if any(each in own for each in backends)), None
+        )
 
 
 def _is_application(session: ClientSession) -> bool:

@@ -9,6 +9,7 @@ from tests.fakes.client_traffic import session_row
 from tests.fakes.command_line import parse, required_words, root_command
 from tests.fakes.running_cluster import INVENTORY, RunningCluster
 from tests.fakes.small_cluster import Value, ValueFact, answer_value, stage
+from tests.lab.planned_work import PLANNED_WORK, TESTED_ELSEWHERE
 
 from kbpg.__main__ import run_command_line
 from kbpg.capabilities.registry import CAPABILITIES
@@ -168,3 +169,7 @@ def test_config_set_is_not_rolled_back_after_a_late_refusal(cluster, monkeypatch
     printed = capsys.readouterr().err
     assert "has the new settings, but they are not in effect on every host yet" in printed
     assert "kbpg config set max_files_per_process=1100 --yes --cut-transactions" in printed
+
+
+def test_every_command_that_lists_the_option_is_in_the_table_of_planned_work():
+    assert {each.command for each in PLANNED_WORK} | TESTED_ELSEWHERE.keys() == COMMANDS_THAT_CUT

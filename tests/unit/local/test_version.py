@@ -124,7 +124,7 @@ def test_an_editable_installation_records_no_commit(checkout, tmp_path):
 
 
 def test_the_changelog_begins_with_this_release():
-    releases = re.findall(r"^## (\S+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    releases = re.findall(r"^## (?!Unreleased$)(\S+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
     assert releases[0] == RELEASE
 
 

@@ -62,6 +62,7 @@ def _describe(schedule: Maintenance, *, has_metrics: bool) -> State:
         "window": schedule.describe(),
         "margin": schedule.margin,
         "tasks": ", ".join(schedule.ordered_tasks),
+        "cut transactions": schedule.cut_transactions,
         "metrics": has_metrics,
     }
 

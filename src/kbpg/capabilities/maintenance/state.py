@@ -78,7 +78,10 @@ def newest_state(context: Context, facts: Facts, hosts: Iterable[str]) -> Mainte
 
 def write_state(context: Context, host: Writer, state: MaintenanceState) -> None:
     """Raises `HostError`."""
-    MAINTENANCE_STATE.write(context, host, state.model_dump_json() + "\n")
+    unknown_to_earlier_releases = (
+        None if state.schedule.cut_transactions else {"schedule": {"cut_transactions"}}
+    )
+    MAINTENANCE_STATE.write(context, host, state.model_dump_json(exclude=unknown_to_earlier_releases) + "\n")
     if context.inventory.monitoring:
         host.write(metrics_path(context), render_metrics(state).encode(), owner="0:0", mode=0o644)
 

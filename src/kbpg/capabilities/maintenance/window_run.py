@@ -25,7 +25,7 @@ from kbpg.common.local import format_kbpg_command
 from kbpg.common.parallel import parallel_map
 from kbpg.common.wait import Poll
 from kbpg.engine.gather import make_cluster_runtime
-from kbpg.engine.model import STOPS_PRIMARY
+from kbpg.engine.model import Interruption
 from kbpg.engine.needs import Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
 from kbpg.engine.transport.host import Writer
@@ -156,10 +156,16 @@ class WindowRun:
         with suppress(Postponed):
             for _ in Poll(math.inf, readiness.HEALTH_INTERVAL):
                 self.require_time()
-                with self.checking_session() as session, suppress(LongTransactions):
-                    runtime = make_cluster_runtime(session.context, session.hosts, session.controller)
-                    require_short_transactions(replace(runtime, heed=self.heed_stop), STOPS_PRIMARY)
+                if self._has_only_short_transactions():
                     return True
+        return False
+
+    def _has_only_short_transactions(self) -> bool:
+        with suppress(Postponed), self.checking_session() as session:
+            runtime = make_cluster_runtime(session.context, session.hosts, session.controller)
+            everything = replace(Interruption.of_proxies(session.context.proxy_names), primary=True)
+            require_short_transactions(replace(runtime, heed=self.heed_stop), everything)
+            return True
         return False
 
     def verify_health(self) -> None:

@@ -397,12 +397,11 @@ def format_state_after_failure(applied: ApplyResult, edited: Edit, apply_all: st
             Line(f"could not roll back {edited.path}: {applied.not_restored.message}", Style.BAD),
             Line(f"hint: check the file, then run {apply_all}", Style.HINT),
         ]
-    if refusal := applied.report.long_transactions:
+    if applied.report.long_transactions:
         return [
             Line(
                 f"{edited.path} has the new settings, but they are not in effect on every host yet", Style.BAD
             ),
-            Line(f"hint: {refusal.hint}", Style.HINT),
         ]
     if applied.back is None:
         return [
