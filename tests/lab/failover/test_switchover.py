@@ -58,7 +58,7 @@ def test_a_switchover_warns_of_unlogged_tables_and_waits_for_a_long_transaction(
         assert cluster.findings()["unlogged-tables"]["evidence"] == [table]
         with killed_on_exit(cluster.start("switchover")) as process:
             assert any(table in line for line in process.stderr)
-            assert any(f"through {PROXIES[0]}, idle in transaction" in line for line in process.stderr)
+            assert any(f"through PgBouncer on {PROXIES[0]}" in line for line in process.stderr)
             assert (
                 cluster.one(PROXIES[1], 6432, "select host(inet_server_addr())") == cluster.addresses[primary]
             )
