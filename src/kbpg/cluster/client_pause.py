@@ -45,7 +45,9 @@ def pause_clients(
     interruption = Interruption(primary=True, replicas=frozenset(replicas))
     rule = SessionRule(runtime, interruption, pause_options.without)
     rule.await_quiet_instant()
-    if _expects_wait(rule):  # there is no quiet instant to miss, and the last checkpoint is a while ago
+    if rule.older_than(
+        QUIET_SECONDS
+    ):  # there is no quiet instant to miss, and the last checkpoint is a while ago
         try_checkpoint(runtime, primary)
     leaving = "" if stays else primary
     with PoolerPause(runtime, proxies, doing, leaving, lenient=pause_options.lenient) as clients:
@@ -93,16 +95,11 @@ def pause_logins(
         yield clients
 
 
-def _expects_wait(rule: SessionRule) -> bool:
-    return bool(rule.older_than(QUIET_SECONDS))
-
-
 def _drain(runtime: Runtime, rule: SessionRule, clients: PoolerPause) -> None:
     """Pause the clients, and return once no transaction from before the pause is left."""
-    if _expects_wait(rule):
-        runtime.report(
-            f"pausing PgBouncer: clients wait for up to {rule.limit:g} s while transactions finish"
-        )
+    runtime.report(
+        f"pausing PgBouncer: clients may wait for up to {rule.limit:g} s while transactions finish"
+    )
     runtime.expect_downtime(rule.limit)
     clients.pause()
     rule.cut_long_transactions()

@@ -16,7 +16,7 @@ from kbpg.common.errors import LongTransactions
 from kbpg.engine.model import Interruption
 
 ONCE = dict.fromkeys(PROXIES, 1)
-ANNOUNCEMENT = "pausing PgBouncer: clients wait for up to 15 s while transactions finish"
+ANNOUNCEMENT = "pausing PgBouncer: clients may wait for up to 15 s while transactions finish"
 HAPROXY_ON_PX_1 = Interruption(haproxies=frozenset({"px-1"}))
 
 
@@ -68,7 +68,7 @@ def test_a_quiet_instant_keeps_the_pause_short_and_no_sessions_are_read_during_i
     assert traffic.pauses == dict.fromkeys(PROXIES, 4)
     assert longest_wait(traffic) == 0.25
     assert max(traffic.reads) == 4
-    assert ANNOUNCEMENT not in traffic.said
+    assert ANNOUNCEMENT in traffic.said
     assert not traffic.checkpoints
 
 

@@ -9,10 +9,10 @@ from kbpg.on_host.migration.server import SqlConnection
 from kbpg.on_host.protocol import AgentError
 
 SHORT_WAIT = 0.2
-LONG_WAIT = 7.0
-"""Seconds for one request, and for the short requests before it."""
+LONG_WAIT = 15.0
+"""Seconds for one request, and for the short requests before it: the default of `pgbouncer.transaction_wait`."""
 RETRY_INTERVAL = 0.5
-ROUNDS = 6
+ROUNDS = 4
 _TRANSACTIONS = """
 select virtualtransaction from pg_locks, pg_database d
  where d.oid = database and datname = current_database() and relation = {}::regclass and granted"""

@@ -349,6 +349,9 @@ def undo(sides: Sides, *, force: bool = False) -> tuple[Runtime, Waits]:
         with _suggesting_force():
             cutover.verify(sides)
             waits = cutover.cut_over(sides)
+        sides.report(
+            f"PostgreSQL {state.old.major} serves clients; if the rest fails, run kbpg upgrade undo again"
+        )
     if sides.state.lossy:
         _open_old_cluster(sides)
     sides.begin(UpgradePhase.UNDO)
