@@ -33,14 +33,14 @@ def no_table_is_small(monkeypatch):
 
 
 class Writers:
-    """Three clients with overlapping transactions of 3 s, and two with short ones. All reconnect."""
+    """Three clients with overlapping transactions, and two with short ones. All reconnect."""
 
-    def __init__(self, node):
+    def __init__(self, node, seconds=3):
         self.acknowledged = set()
         self.errors = []
         self._node = node
         self._stop = threading.Event()
-        self._threads = [threading.Timer(delay, self._write, (INSERT, 3)) for delay in range(3)]
+        self._threads = [threading.Timer(n * seconds / 3, self._write, (INSERT, seconds)) for n in range(3)]
         self._threads += [threading.Timer(0, self._write, (each, 0.005)) for each in (INSERT, UPDATE)]
 
     def _write(self, statement, seconds):
@@ -100,6 +100,14 @@ def test_overlapping_transactions_from_the_start_to_the_cutover(migration):
     assert migration.new.sql(TRACES) == []
     with pytest.raises(psycopg.Error, match=r"has moved|too many connections"):
         migration.old.sql(f"begin read write; {UPDATE}")
+
+
+def test_a_table_is_locked_between_the_transactions_of_job_workers(migration):
+    migration.old.sql(SCHEMA)
+    with Writers(migration.old, seconds=12) as writers:
+        migration.prepare()
+    assert writers.errors == []
+    assert migration.old.sql("select relreplident::text from pg_class where relname = 'keyless'") == [("f",)]
 
 
 def test_the_comparison_needs_no_lock_that_would_block_a_writer(migration):
