@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from random import Random
 
+from psycopg.sql import SQL
+
 from kbpg.capabilities.backup.drills.backups import repository_ports
 from kbpg.common.local import detached_script
 from kbpg.drills import host_faults
@@ -70,7 +72,12 @@ def _lose_info_files(soak: Soak, random: Random) -> str:
     context = soak.drill_cluster.context
     server = next(host for host in context.hosts if host == context.inventory.repository_host)
     kind = random.choice(("archive", "backup"))
-    erase = ["sh", "-c", 'rm "$1/$2"/*/"$2".info*', "kbpg-drill", repository_path(context), kind]
+    # An undone upgrade has left a stanza of its own, of whose files the db hosts have no copy
+    ((identifier,),) = cluster.query(
+        soak.drill_cluster, SQL("select system_identifier from pg_control_system()")
+    )
+    stanza = f"{context.inventory.cluster.name}-{identifier}"
+    erase = ["sh", "-c", 'rm "$1"*', "kbpg-drill", f"{repository_path(context)}/{kind}/{stanza}/{kind}.info"]
     soak.drill_cluster.links.call_on_host(server.name, lambda host: host.run(erase))
     soak.kbpg("backup", "repair")
     checks.check_recovery_window(soak)
