@@ -96,7 +96,8 @@ def assert_kept(lab: Lab) -> None:
 def psql(lab: Lab, host: str, query: str, database: str = "postgres") -> str:
     """Query a node's PostgreSQL over its Unix socket, as the container's user."""
     command = "docker exec -i -u 999 patroni psql -v ON_ERROR_STOP=1 -h /var/run/postgresql -U kb_admin"
-    return lab.sh(host, f"{command} -d {database} -Atq <<'SQL'\n{query}\nSQL").strip()
+    port = lab.settings.get("ports", {}).get("postgresql", 5432)
+    return lab.sh(host, f"{command} -p {port} -d {database} -Atq <<'SQL'\n{query}\nSQL").strip()
 
 
 def pooler(lab: Lab, proxy: str, command: str) -> None:
