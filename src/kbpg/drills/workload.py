@@ -23,6 +23,7 @@ from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
 from kbpg.inventory.client_timeouts import FAST_DETECTION_OPTIONS
 from kbpg.inventory.types import DRILL_DATABASE
+from kbpg.services.client_sessions import DRILL_APPLICATION
 from kbpg.services.connection_strings import ca_file_path, tls_verify_options
 
 # --- Attempts ---
@@ -481,7 +482,7 @@ def connect_as_application(context: Context, address: str, port: int) -> psycopg
         user=credentials.app_user,
         password=credentials.app_password.reveal(),
         connect_timeout=CONNECT_TIMEOUT,
-        application_name="kbpg drill",
+        application_name=DRILL_APPLICATION,
         gssencmode="disable",
         **options,
         autocommit=True,

@@ -17,6 +17,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.transport.sql import short_error_message
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
+from kbpg.services.client_sessions import DRILL_APPLICATION
 from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
 
 Connection = psycopg.Connection[Any]
@@ -34,7 +35,7 @@ class Route:
         try:
             connection = psycopg.connect(
                 self.conninfo.reveal(),
-                application_name="kbpg drill",
+                application_name=DRILL_APPLICATION,
                 autocommit=True,
                 prepare_threshold=None,
             )
