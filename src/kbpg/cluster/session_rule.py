@@ -107,6 +107,8 @@ class SessionRule:
     def await_open_transactions(self) -> None:
         """Wait until the blocking transactions that are open now have ended. Raises `LongTransactions`."""
         self._await(lambda waited: self._to_wait_for(min(waited, self.limit)))
+        if self._reader.may_have_missed_primary:
+            self._runtime.report("warning: could not check the primary for long transactions")
 
     def await_quiet_instant(self) -> None:
         """Wait for `limit` for an instant without an old transaction, and then only for one without a long one.
@@ -116,10 +118,15 @@ class SessionRule:
 
         def unfinished(waited: float) -> list[ClientSession]:
             blocking = self._to_wait_for(QUIET_SECONDS if waited < self.limit else self.limit)
-            others = [each for each in self._disconnected if not is_blocking(each, self._interruption)]
+            others = [each for each in self._disconnected if self._gets_time_to_finish(each)]
             return [*blocking, *(each for each in others if each.seconds > waited)]
 
         self._await(unfinished)
+
+    def _gets_time_to_finish(self, session: ClientSession) -> bool:
+        """A transaction on a replica that stops has had its time while that replica was drained."""
+        has_outlasted_drain = session.node in self._interruption.replicas and session.seconds >= self.max_wait
+        return not (is_blocking(session, self._interruption) or has_outlasted_drain)
 
     def _to_wait_for(self, age: float) -> list[ClientSession]:
         """Leave out the long transactions if they will be cut."""

@@ -122,6 +122,11 @@ class SessionReader:
     def unreadable_nodes(self) -> list[str]:
         return [name for name in self._nodes if name not in self._rows]
 
+    @property
+    def may_have_missed_primary(self) -> bool:
+        has_read_primary = any(row.is_on_primary for rows in self._rows.values() for row in rows)
+        return bool(self.unreadable_nodes) and not has_read_primary
+
     def read(self) -> list[ClientSession]:
         """Return the sessions, those with the oldest transactions first."""
         self._refresh()

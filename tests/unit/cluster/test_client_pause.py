@@ -182,3 +182,11 @@ def test_stopping_haproxy_pauses_the_pgbouncers_that_use_it(traffic):
 def test_a_report_on_a_replica_gets_time_to_finish_before_its_haproxy_stops(traffic):
     traffic.begin(10, age=7, node="db-2", pooled=False)
     assert stop_haproxy(traffic) == []
+
+
+def test_a_report_that_has_outlasted_the_draining_of_its_replica_is_not_waited_for_again(traffic, clock):
+    pid = traffic.begin(age=30, node="db-2", pooled=False)
+    began = clock.now
+    with pause_clients(traffic.runtime(), "db-1", "a switchover", PauseOptions(), replicas=["db-2"]):
+        assert clock.now - began < 1
+    assert f"pid {pid} " in traffic.output

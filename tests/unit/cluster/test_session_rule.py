@@ -138,3 +138,11 @@ def test_one_failed_query_does_not_make_a_long_transaction_count_as_finished(tra
     clock.after(2.5, traffic.unreadable.clear)
     with pytest.raises(LongTransactions):
         require_short_transactions(traffic.runtime(), STOPS_PRIMARY)
+
+
+@pytest.mark.parametrize(("unreadable", "is_reported"), [("db-1", True), ("db-2", False)])
+def test_a_primary_that_cannot_be_checked_is_reported(traffic, unreadable, is_reported):
+    traffic.connect_idle()
+    traffic.unreadable.add(unreadable)
+    require_short_transactions(traffic.runtime(), STOPS_PRIMARY)
+    assert ("could not check the primary" in traffic.output) == is_reported
