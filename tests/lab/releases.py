@@ -9,7 +9,7 @@ from tests.lab.harness import DB, ENVIRONMENT, killed_on_exit
 from kbpg.drills.lab.images import PYTHON
 
 FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4 = "76ffc42", "1d8b9d5", "60160ab", "98a6183b"
-FORMAT_5, FORMAT_6 = "bced4ff0", "869668cc"
+FORMAT_5, FORMAT_6, FORMAT_7 = "bced4ff0", "869668cc", "6cb6b6a0"
 """The release that each format is tested with."""
 
 
