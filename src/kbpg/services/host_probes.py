@@ -23,6 +23,7 @@ MAX_DETAIL_LENGTH = 400
 DATA_PROBE = "data"
 MOUNTS_PROBE = "mounts"  # also in templates/host/hidden-data.sh
 """It runs on the host, because the container does not see later mounts. Only a failure has a result."""
+_OLDER_RESULTS = "older results"
 _VERIFY_SERVICE = load_host_script("verify-service.sh")
 _HIDDEN_DATA = load_host_script("hidden-data.sh")
 
@@ -92,7 +93,8 @@ class RunProbesFact(ProbesFact, ShellFact[ProbeResults]):
 class StoredProbesFact(ProbesFact, ShellFact[ProbeResults]):
     """The newest stored results, unless they have expired or a file under `inputs` has changed since.
 
-    `periodic_file` is where the service itself stores them.
+    `periodic_file` is where the service itself stores them. It runs fewer probes than kbpg, so a failure in the older
+    file counts, at any age, until the same probe has run again.
     """
 
     inputs: tuple[str, ...]
@@ -113,19 +115,26 @@ class StoredProbesFact(ProbesFact, ShellFact[ProbeResults]):
         files = shlex.join(filter(None, (self.stored_file, self.periodic_file)))
         not_a_log = "! -name db ! -name '*.wal'"
         return (
-            f"newest=$(find {files} -type f -printf '%Ts %p\\n' 2>/dev/null | sort -n | tail -n 1); "
-            "file=${newest#* }; "
+            f"stored=$(find {files} -type f -printf '%Ts %p\\n' 2>/dev/null | sort -rn); "
+            """newest=$(printf %s "$stored" | head -n 1); file=${newest#* }; """
+            """older=$(printf %s "$stored" | sed -n '2s/^[0-9]* //p'); """
             f'changed=$(find {shlex.join(self.inputs)} {not_a_log} -cnewer "$file" -print -quit) && '
-            '[ -z "$changed" ] && echo $(($(date +%s) - ${newest%% *})) && head -c 65536 "$file"'
+            '[ -z "$changed" ] && echo $(($(date +%s) - ${newest%% *})) && head -c 65536 "$file" && '
+            f"""if [ "$older" ]; then printf '\\n{_OLDER_RESULTS}\\n'; head -c 65536 "$older"; fi"""
         )
 
     def parse(self, output: Output) -> ProbeResults:
         if not output.ok:
             raise NotKnown("not verified since its files changed")
-        age, *lines = output.stdout.splitlines()
+        newest, _, older = output.stdout.partition(f"\n{_OLDER_RESULTS}\n")
+        age, *lines = newest.splitlines()
         if not 0 <= int(age) <= self.max_age:
             raise NotKnown("not verified recently")
-        return ProbeResults(int(age), _parse_results(lines))
+        results = _parse_results(lines)
+        checked = {(each.probe, each.peer) for each in results}
+        failures = [each for each in _parse_results(older.splitlines()) if each.outcome == "failed"]
+        unchecked = [each for each in failures if (each.probe, each.peer) not in checked]
+        return ProbeResults(int(age), (*results, *unchecked))
 
 
 @dataclass(frozen=True)

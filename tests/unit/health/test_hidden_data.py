@@ -3,12 +3,13 @@
 import os
 import shutil
 import subprocess
+import time
 
 import pytest
 
 from kbpg.engine.transport.host import Output
 from kbpg.services import host_probes
-from kbpg.services.host_probes import MOUNTS_PROBE, RunProbesFact
+from kbpg.services.host_probes import MOUNTS_PROBE, NODE_MAX_AGE, ProbesFact, RunProbesFact, StoredProbesFact
 
 pytestmark = pytest.mark.external
 DOCKER = """#!/bin/sh
@@ -31,7 +32,7 @@ def root(tmp_path, monkeypatch):
     (tmp_path / "docker").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setattr(host_probes, "CONTAINER_DATA_PATH", f"{tmp_path}/inside/data")
-    monkeypatch.setattr(RunProbesFact, "stored_file", f"{tmp_path}/stored")
+    monkeypatch.setattr(ProbesFact, "stored_file", f"{tmp_path}/stored")
     return tmp_path
 
 
@@ -40,6 +41,18 @@ def probe(root):
     done = subprocess.run(["sh", "-c", fact.script], capture_output=True, text=True, check=False)
     [result] = fact.parse(Output(done.returncode, done.stdout)).results
     return result
+
+
+def store(file, text, age):
+    file.write_text(text)
+    os.utime(file, (0, time.time() - age))
+
+
+def stored_outcomes(root):
+    fact = StoredProbesFact("patroni", ("/bin/sh",), NODE_MAX_AGE, f"{root}/.verified")
+    done = subprocess.run(["sh", "-c", fact.script], capture_output=True, text=True, check=False)
+    results = fact.parse(Output(done.returncode, done.stdout)).results
+    return [f"{each.probe} {each.peer} {each.outcome}".split() for each in results]
 
 
 def hide(root, name):
@@ -79,3 +92,24 @@ def test_links_that_only_the_container_can_follow_hide_nothing(root):
     (pgdata / "pg_wal").symlink_to("/var/lib/postgresql/data/wal")
     (pgdata / "pg_tblspc/2").symlink_to(pgdata.with_name("wal"))
     assert probe(root).outcome == "ok"
+
+
+@pytest.mark.parametrize("age", [10, 10 * NODE_MAX_AGE])
+def test_the_nodes_own_result_does_not_clear_the_failure(root, age):
+    hide(root, "space")
+    probe(root)
+    os.utime(root / "stored", (0, time.time() - age))
+    store(root / ".verified", "configuration\tok\t\t\n", age=5)
+    assert stored_outcomes(root) == [["configuration", "ok"], [MOUNTS_PROBE, "failed"]]
+
+    shutil.rmtree(root / "outside/space")
+    (root / "outside/space").symlink_to(root / "inside/space")
+    probe(root)
+    assert stored_outcomes(root) == [["configuration", "ok"]]
+
+
+def test_a_result_replaces_only_what_it_has_checked_and_no_older_success_counts(root):
+    older = "data\tfailed\t\t\nrewind\tfailed\ta\t\nrewind\tfailed\tb\t\nrewind\tok\tc\t\n"
+    store(root / ".verified", older, age=60)
+    store(root / "stored", "data\tok\t\t\nrewind\tok\ta\t\n", age=5)
+    assert stored_outcomes(root) == [["data", "ok"], ["rewind", "a", "ok"], ["rewind", "b", "failed"]]

@@ -1,0 +1,24 @@
+"""Faults of a single node that used to go unnoticed, or to need a person."""
+
+import pytest
+from tests.lab.faults import PGDATA, await_findings, replica, undone
+
+NODE_RESULTS = "/opt/keybuzz/postgres/data/.verified"
+
+
+@pytest.mark.keeps_cluster
+def test_a_volume_over_pg_wal_is_reported_until_it_is_unmounted(cluster):
+    host = replica(cluster)
+    peers = " ".join(cluster.addresses[name] for name in cluster.db if name != host)
+    with undone(cluster, host, f"mount -t tmpfs volume {PGDATA}/pg_wal", f"umount {PGDATA}/pg_wal"):
+        finding = await_findings(cluster, {(host, "data-hidden")})[host, "data-hidden"]
+        assert f"on {host}, unmount the volume" in finding["remedy"]
+
+        # What the node does every five minutes. The age of a result is in whole seconds.
+        verify = f"python3 /etc/patroni/node.zip verify /etc/patroni {peers}"
+        results = cluster.sh(host, f"sleep 1; docker exec patroni {verify}")
+        assert "data\tok" in results
+        cluster.sh(host, f"cat >{NODE_RESULTS} <<'END' && chown 999:999 {NODE_RESULTS}\n{results}END")
+        status = cluster.json("status")
+        assert (status["status"], status["promises"]["restart"]["outcome"]) == ("degraded", "failed")
+    cluster.until(lambda: cluster.json("status")["status"] == "healthy", 30, "a healthy status", interval=1)
