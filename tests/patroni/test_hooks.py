@@ -6,6 +6,7 @@ A scenario returns whether the cluster has behaved as kbpg promises.
 import http.client
 import json
 import os
+import signal
 import socket
 import ssl
 import tempfile
@@ -292,6 +293,17 @@ def test_each_default_hook_has_a_scenario():
 def test_a_scenario_succeeds_only_with_its_hook(hook, installed, build, directory):
     with local_cluster(build, directory, without="" if installed else hook) as cluster:
         assert SCENARIOS[hook](cluster) is installed
+
+
+def test_postgresql_runs_again_after_a_smart_shutdown(build, directory):
+    with local_cluster(build, directory) as cluster:
+        node = cluster.primary()
+        started = node.query("select pg_postmaster_start_time()")
+        with closing(node.connect()):
+            os.kill(int((node.data / "postmaster.pid").read_text().split()[0]), signal.SIGTERM)
+            until(lambda: node.query("select pg_postmaster_start_time()") != started)
+        node.wait_for_primary()
+        assert "making it a fast one" in node.log
 
 
 def test_other_hooks_are_installed_once_their_feature_is_enabled(build, directory):

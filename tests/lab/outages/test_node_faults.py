@@ -1,7 +1,8 @@
 """Faults of a single node that used to go unnoticed, or to need a person."""
 
 import pytest
-from tests.lab.faults import PGDATA, await_findings, replica, undone
+from tests.lab.faults import PGDATA, await_findings, await_promotion, primary_and_replicas, replica, undone
+from tests.lab.load import writing
 
 NODE_RESULTS = "/opt/keybuzz/postgres/data/.verified"
 
@@ -22,3 +23,12 @@ def test_a_volume_over_pg_wal_is_reported_until_it_is_unmounted(cluster):
         status = cluster.json("status")
         assert (status["status"], status["promises"]["restart"]["outcome"]) == ("degraded", "failed")
     cluster.until(lambda: cluster.json("status")["status"] == "healthy", 30, "a healthy status", interval=1)
+
+
+def test_a_plain_kill_of_the_primarys_postmaster_ends_in_a_failover(cluster):
+    primary, *replicas = primary_and_replicas(cluster)
+    with writing(cluster):
+        cluster.sh(primary, f'docker exec patroni sh -c "kill $(head -n 1 {PGDATA}/postmaster.pid)"')
+        await_promotion(cluster, replicas)
+        cluster.await_streaming(90)
+    assert "making it a fast one" in cluster.sh(primary, "docker logs patroni 2>&1")

@@ -232,6 +232,51 @@ def test_a_shutdown_checkpoint_that_advances_is_not_cut_short(
     assert bool(node.events) == is_killed
 
 
+def signals_during(node, monkeypatch, seconds, status="stopping", pid=10):
+    """Return the signals that the node sends while postmaster.pid has this status."""
+    data = node.ha.state_handler.data_dir
+    data.mkdir(exist_ok=True)
+    (data / "postmaster.pid").write_text(f"{pid}\n{data}\n1\n5432\n/run/postgresql\n*\n 1 2\n{status:8}\n")
+    sent = []
+    monkeypatch.setattr(monitor, "os", Fake(kill=lambda *arguments: sent.append(arguments)))
+    for _ in range(seconds):
+        node.run(1)
+        node.monitor.finish_smart_shutdown()
+    return sent
+
+
+@pytest.mark.parametrize("role", ["primary", "replica"])
+@pytest.mark.parametrize("state", ["running", "starting"])
+def test_a_smart_shutdown_becomes_a_fast_one(node, monkeypatch, role, state):
+    node.ha.state_handler.configure_mock(state=state, role=role)
+    assert signals_during(node, monkeypatch, 6) == []
+    assert signals_during(node, monkeypatch, 2) == [(10, signal.SIGINT)]
+
+
+@pytest.mark.parametrize(
+    ("state", "status", "pid"),
+    [
+        ("running", "ready", 10),
+        ("running", "standby", 10),
+        ("starting", "starting", 10),
+        ("starting", "", 10),
+        ("starting", "stopping", 9),
+        ("stopping", "stopping", 10),
+        ("restarting", "stopping", 10),
+    ],
+)
+def test_no_other_postmaster_is_signalled(node, monkeypatch, state, status, pid):
+    node.ha.state_handler.state = state
+    assert signals_during(node, monkeypatch, 30, status, pid) == []
+
+
+def test_a_smart_shutdown_is_left_alone_until_patroni_is_resumed(node, monkeypatch):
+    node.ha.is_paused.return_value = True
+    assert signals_during(node, monkeypatch, 30) == []
+    node.ha.is_paused.return_value = False
+    assert signals_during(node, monkeypatch, 1) == [(10, signal.SIGINT)]
+
+
 @pytest.mark.parametrize(
     ("code", "cause"),
     [(errno.EIO, "disk"), (errno.EROFS, "disk"), (errno.ENOSPC, "full"), (errno.EACCES, "probe")],

@@ -1,4 +1,4 @@
-"""Whether a node is promoted, yields an election, is fenced, or is too stale to serve reads.
+"""Whether a node is promoted, yields an election, is fenced or stopped, or is too stale to serve reads.
 
 These functions are pure: they read no clock, file or socket. All durations are in seconds.
 """
@@ -163,6 +163,21 @@ def is_site_superseded(*, epoch: int, peer_epoch: int, is_standby: bool, release
     if peer_epoch <= epoch:
         return False
     return not is_standby or released_for not in (None, peer_epoch)
+
+
+# --- Finish a shutdown ---
+
+SMART_SHUTDOWN_TIMEOUT = 5.0
+"""For open transactions to finish. No client can log in meanwhile."""
+
+
+def must_shut_down_fast(*, stopping_for: float, patroni_state: str, is_paused: bool) -> bool:
+    """A smart shutdown waits for Patroni's own sessions, while Patroni waits for the postmaster to exit.
+
+    Patroni takes a server that rejects its login for one that is starting. In a pause, a person is in charge.
+    """
+    is_unexpected = patroni_state in ("running", "starting")
+    return is_unexpected and not is_paused and stopping_for > SMART_SHUTDOWN_TIMEOUT
 
 
 # --- Yield ---

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import logging
+import os
+import signal
 import time
+from contextlib import suppress
 
 from kbpg.on_host.node import decisions, fencing
 from kbpg.on_host.node.adapter.node import REPLICA, Document, Node
 from kbpg.on_host.node.decisions import FENCING_CAUSES, STALL_THRESHOLD, Stall
 from kbpg.on_host.node.probes import MB, SAMPLE_QUERY, Clock, Disk, Sample, Stopwatch, Wal, ping_postmaster
-from kbpg.on_host.node.shutdown import ShutdownTimer
+from kbpg.on_host.node.shutdown import ShutdownTimer, find_stopping_postmaster
 from kbpg.on_host.node.staleness import Staleness
 from kbpg.on_host.node.threads import failing_threads, repeat
 
@@ -28,6 +31,7 @@ class Monitor:
         self._takeover_possible = Stopwatch(clock)
         self._unlocked = Stopwatch(clock)
         self._shutdown = ShutdownTimer(clock)
+        self._stopping = Stopwatch(clock)
         self._no_failover: str | None = None
 
     def start(self) -> None:
@@ -37,6 +41,7 @@ class Monitor:
         repeat(5.0, self.keep_reserve)
         repeat(1.0, self.fence_if_stalled)
         repeat(1.0, self.limit_shutdown)
+        repeat(1.0, self.finish_smart_shutdown)
 
     # --- Probes ---
 
@@ -165,3 +170,17 @@ class Monitor:
             logger.warning("the former primary has not finished its shutdown: killing it")
             self._shutdown.reset()
             fencing.kill_postgres()
+
+    def finish_smart_shutdown(self) -> None:
+        """The postmaster ignores SIGINT during a fast or immediate shutdown, the only ones that kbpg requests."""
+        postmaster = find_stopping_postmaster(self._postgres.data_directory)
+        self._stopping.observe(postmaster)
+        if postmaster and decisions.must_shut_down_fast(
+            stopping_for=self._stopping.seconds,
+            patroni_state=self._postgres.state,
+            is_paused=self._node.is_paused,
+        ):
+            logger.warning("PostgreSQL is in a shutdown that Patroni has not requested: making it a fast one")
+            self._stopping.observe(False)
+            with suppress(ProcessLookupError):
+                os.kill(postmaster, signal.SIGINT)

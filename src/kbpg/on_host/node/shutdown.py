@@ -26,6 +26,15 @@ def read_checkpointer() -> str | None:
     return None
 
 
+def find_stopping_postmaster(data: Path) -> int | None:
+    """Return its PID if it is shutting down, in whichever mode. After a crash, the file names a dead process."""
+    with suppress(OSError, ValueError):
+        pid, *_, status = (data / "postmaster.pid").read_text(errors="replace").split()
+        if status == "stopping" and int(pid) in fencing.postgres_processes():
+            return int(pid)
+    return None
+
+
 class ShutdownTimer:
     """Measures for how long a shutdown has made no progress. It must be checked about once a second."""
 
