@@ -1,7 +1,7 @@
 #!/bin/sh
 # shellcheck disable=SC2012 # file names contain no spaces
 # Prints the log of a container with timestamps, after the logs of the containers that it has replaced.
-# Those are left out if the directory is empty. The remaining arguments are options for docker logs.
+# Those are left out if the directory is empty. The remaining arguments are options for docker_logs (docker-logs.sh).
 directory=$1 name=$2 since=$3 until=$4; shift 4
 export LC_ALL=C
 
@@ -14,7 +14,7 @@ formers() {
 }
 former_log() {
   if [ -e "$directory/$1.gz" ]; then gzip -dc "$directory/$1.gz"
-  else docker logs --timestamps "kbpg-former-$1" 2>&1 || gzip -dc "$directory/$1.gz"; fi 2>/dev/null |
+  else (docker_logs --timestamps "kbpg-former-$1") 2>&1 || gzip -dc "$directory/$1.gz"; fi 2>/dev/null |
     awk -v since="$since" -v until="$until" '!/^[0-9]/ { next } until && $1 > until { exit } $1 >= since'
 }
 start_time() { docker container inspect --format '{{.State.StartedAt}}' "$name" 2>/dev/null; }
@@ -27,7 +27,7 @@ print_logs() {
   elif [ -z "$started" ]; then
     return 0 # the caller asks for the saved logs next, and gets Docker's error after them
   fi
-  docker logs "$@" "$name" & docker=$!
+  docker_logs "$@" "$name" & docker=$!
   trap 'kill "$docker" 2>/dev/null; exit' TERM
   wait "$docker"; status=$?
   trap - TERM

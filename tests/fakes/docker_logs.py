@@ -1,6 +1,7 @@
 """A `docker` program that knows only logs.
 
-A container is a directory under `containers`, next to the program. Its file `log` has timestamped lines.
+A container is a directory under `containers`, next to the program. Its file `log` has timestamped lines, and
+`json.log` is what Docker names as its log file.
 """
 
 import os
@@ -18,9 +19,10 @@ esac
 [ -d "$last" ] || missing
 case $verb in
   rm) rm -r "$last" ;;
-  inspect) echo --volumes ;;
+  inspect) case $* in *LogPath*) echo "$PWD/$last/json.log" ;; *) echo --volumes ;; esac ;;
   container) echo true ;;
   logs)
+    echo "$*" >../last-options
     [ ! -e "$last/unreadable" ] || { echo "configured logging driver does not support reading" >&2; exit 1; }
     [ ! -e "$last/silent" ] || { echo $$; exec sleep 300; }
     tail=+1 since=0- until=9-

@@ -52,8 +52,10 @@ def docker(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
 
 
 def shell(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
-    """Emulate kbpg's scripts that remove a container and save its log."""
+    """Emulate kbpg's scripts that remove a container, and read or save its log."""
     _, _, script, *words = argv
+    if script == "docker-logs":
+        return docker(host, ["logs", *words], stdin)
     if script == "kbpg-take-away":
         host.containers.pop(words[0], None)
     elif script != "kbpg-pack-logs":

@@ -191,6 +191,8 @@ class FakeHost(Writer):
 
     def _execute(self, argv: Sequence[str], stdin: bytes | Iterator[bytes]) -> Output:
         self.journal.append(list(argv))
+        if "docker-logs" in argv[3:4] and "sh" not in self.programs:
+            argv = ["docker", "logs", *argv[4:]]  # what that script runs for an intact log
         program = self.programs.get(argv[0])
         if program is None:
             raise UnsupportedByFake(f"{self.name} cannot run {shlex.join(argv)}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -13,6 +14,7 @@ from kbpg.engine.facts import ShellFact
 from kbpg.engine.model import Runtime, StartFailed
 from kbpg.engine.transport.host import Output
 from kbpg.on_host.log_parsing.formats import lines_without_client_text
+from kbpg.services.docker_logs import logs_command
 from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import NodeFact
 from kbpg.services.startup_log import failed_starts, startup_error
@@ -30,7 +32,7 @@ class FailedStartsFact(ShellFact[Sequence[Sequence[str]]]):
 
     key = "failed starts"
     live = True
-    script = f"docker logs --tail 1000 {PATRONI} 2>&1; true"
+    script = f"{shlex.join(logs_command(PATRONI, '--tail', '1000'))} 2>&1; true"
 
     def parse(self, output: Output) -> Sequence[Sequence[str]]:
         return failed_starts(lines_without_client_text(output.stdout))

@@ -83,7 +83,8 @@ class JournalEntry:
     @property
     def is_read_only(self) -> bool:
         """Return whether the command is known to change nothing. For all others, the journal cannot tell."""
-        return any(self.command[: len(words)] == words for words in _READ_ONLY_COMMANDS)
+        reads_log = self.command[:2] == ("sh", "-c") and self.command[3:4] == ("docker-logs",)
+        return reads_log or any(self.command[: len(words)] == words for words in _READ_ONLY_COMMANDS)
 
 
 @dataclass(frozen=True)

@@ -12,6 +12,7 @@ from kbpg.engine.model import Runtime
 from kbpg.inventory.access_rules import certificate_roles
 from kbpg.on_host.log_parsing.formats import lines_without_client_text
 from kbpg.services import pgbouncer
+from kbpg.services.docker_logs import logs_command
 from kbpg.services.files import FileFact
 from kbpg.services.layout import OWNER, PGBOUNCER, host_paths
 from kbpg.steps.resources.client_certificates import (
@@ -78,10 +79,10 @@ def _load_lists(runtime: Runtime, known: ClientCertificates) -> None:
     runtime.host.run(["rm", "-f", marker.path])
     for name, content in list_contents(context, runtime.place, known).items():
         runtime.host.write(list_fact(context, name).path, content, owner=OWNER, mode=0o600)
-    since = runtime.host.run(["date", "+%s.%N"]).stdout.strip()
+    since = runtime.host.run(["date", "-u", "+%FT%T.%NZ"]).stdout.strip()
     pgbouncer.run_console_command(context, runtime.host, "RELOAD")
     # Before PgBouncer 1.25, RELOAD succeeds even if the files cannot be loaded
-    log = runtime.host.run(["docker", "logs", "--since", since, PGBOUNCER])
+    log = runtime.host.run(logs_command(PGBOUNCER, "--since", since))
     lines = lines_without_client_text(log.stdout + log.stderr)
     if any("TLS configuration could not be reloaded" in line for line in lines):
         raise HostError(runtime.place, "PgBouncer could not reload its TLS files")

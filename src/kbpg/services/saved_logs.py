@@ -15,6 +15,7 @@ from kbpg.common.local import load_host_script
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Writer
 from kbpg.services.checkpointer import stop_patroni_container
+from kbpg.services.docker_logs import DOCKER_LOGS_FUNCTION
 from kbpg.services.layout import PATRONI, host_paths
 
 MAX_TOTAL_BYTES = 100_000_000
@@ -33,7 +34,7 @@ docker stop --time "$2" "$1" && docker update --restart=no "$1" &&
   docker rename "$1" "{RETIRED_PREFIX}$1-$(date -u +%Y%m%dT%H%M%S.%N | cut -c-19)Z" && exit
 docker rm --force "$1"
 """
-_SAVE_LOGS = load_host_script("save-logs.sh")
+_SAVE_LOGS = DOCKER_LOGS_FUNCTION + load_host_script("save-logs.sh")
 _RUN_IN_BACKGROUND = """\
 setsid timeout 900 nice -n 19 sh -c "$@" >/dev/null 2>&1 </dev/null &
 """

@@ -1,7 +1,16 @@
 """Faults of a single node that used to go unnoticed, or to need a person."""
 
 import pytest
-from tests.lab.faults import PGDATA, await_findings, await_promotion, primary_and_replicas, replica, undone
+from tests.lab.faults import (
+    PGDATA,
+    await_findings,
+    await_promotion,
+    primary_and_replicas,
+    psql,
+    replica,
+    undone,
+)
+from tests.lab.hints import Terminal
 from tests.lab.load import writing
 
 NODE_RESULTS = "/opt/keybuzz/postgres/data/.verified"
@@ -32,3 +41,26 @@ def test_a_plain_kill_of_the_primarys_postmaster_ends_in_a_failover(cluster):
         await_promotion(cluster, replicas)
         cluster.await_streaming(90)
     assert "making it a fast one" in cluster.sh(primary, "docker logs patroni 2>&1")
+
+
+def test_the_lines_after_zero_bytes_in_a_log_are_shown(cluster):
+    host = replica(cluster)
+    log = cluster.sh(host, "docker inspect --format '{{.LogPath}}' patroni").strip()
+
+    def log_message(text):
+        """Return its offset in the file."""
+        psql(cluster, host, f"do $$ begin raise log 'damage-%', '{text}'; end $$")
+        find = f"grep -abo -m 1 'damage-{text.split()[0]}' {log} | cut -d: -f1"
+        cluster.until(lambda: cluster.sh(host, find), 10, f"the log has {text}")
+        return int(cluster.sh(host, find))
+
+    log_message("before")
+    offset = log_message("lost")
+    cluster.sh(host, f"dd if=/dev/zero of={log} bs=1 count=11 seek={offset} conv=notrunc")
+    log_message("after <&>")
+
+    terminal = Terminal(cluster)
+    for selection in ("--since 10m", "-n 10"):
+        terminal.run(f"kbpg logs --host {host} patroni {selection} --grep damage-")
+        assert "damage-before" in terminal.output
+        assert "damage-after <&>" in terminal.output

@@ -96,10 +96,11 @@ def test_a_gap_is_reported(container, logs):
     assert entry == "9"
 
 
-def test_damage_and_a_clock_set_back_do_not_stop_it(container, logs):
+@pytest.mark.parametrize("damage", ['{"log":"cut\n\0\0', '{"log":"cut\0\0'])
+def test_damage_and_a_clock_set_back_do_not_stop_it(container, logs, damage):
     container.write(8)
     with container.log.open("a") as file:
-        file.write('{"log":"cut\n\0\0')
+        file.write(damage)
     container.write(3)
     with follow(logs, at(8)) as follower:
         assert texts(follower) == ["3"]

@@ -77,4 +77,4 @@ def test_shell_filter_matches_python_filter(tmp_path: Path, end: str) -> None:
 
 
 def test_docker_logs_command_reads_2000_lines() -> None:
-    assert docker_logs_command("patroni") == ["docker", "logs", "--tail", "2000", "patroni"]
+    assert docker_logs_command("patroni")[-3:] == ["--tail", "2000", "patroni"]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -13,13 +15,18 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context
 from tests.fakes.waiting import HANG_TIMEOUT, until
 
+from kbpg.cluster.startup import FailedStartsFact
 from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.journal import JournalEntry
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Output
+from kbpg.health.queries import LogsFact
 from kbpg.on_host.log_parsing.lines import LineSplitter
 from kbpg.operations.logs.transfer import LogRequest
 from kbpg.services import saved_logs
+from kbpg.services.docker_logs import logs_command
 from kbpg.services.saved_logs import RETIRED_PREFIX, remove_container_keeping_log, remove_retired_containers
+from kbpg.steps.resources.container import read_log_tail
 
 pytestmark = pytest.mark.external
 
@@ -174,3 +181,68 @@ def test_containers_with_unsaved_logs_are_removed_with_the_cluster(thrice: Scena
     remove_retired_containers(thrice.host)
     assert sorted(path.name for path in thrice.containers.iterdir()) == ["patroni", "patroni-exporter"]
     remove_retired_containers(thrice.host)
+
+
+# --- Zero bytes, at which Docker stops reading ---
+
+AFTER = 'three\t"a","stream":"b" \\n \\ <é> \x1b%s'
+
+
+def record(time: str, text: str) -> str:
+    """Return a line as Docker writes it."""
+    fields = {"log": text, "stream": "stderr", "time": time}
+    return json.dumps(fields, separators=(",", ":"), ensure_ascii=False).replace("<", "\\u003c") + "\n"
+
+
+@pytest.fixture(params=["", '{"log":"cut'], ids=["between records", "in a record"])
+def damaged(scenario: Scenario, request: pytest.FixtureRequest) -> Scenario:
+    """Docker prints only the lines before the damage."""
+    log = scenario.containers / "patroni/json.log"
+    log.with_suffix(".log.1").write_text(record("2020-11-23T10:00:00Z", "one\n"))
+    log.write_text(
+        record("2020-11-23T11:00:00.5Z", "two\n")
+        + request.param
+        + "\0" * 4096
+        + record("2020-11-23T12:00:00.000000001Z", f"{AFTER}\n")
+        + record("2020-11-23T13:00:00.25Z", "fo")
+        + record("2020-11-23T13:00:00.25Z", "ur\n"),
+        encoding="utf-8",
+    )
+    return scenario
+
+
+def test_the_lines_after_zero_bytes_are_shown(damaged: Scenario) -> None:
+    assert damaged.shown() == ["one", "two", AFTER, "four"]
+    assert damaged.shown(tail=3) == [AFTER, "four"]
+    assert damaged.shown(since="2020-11-23T11:00:00.500000001Z") == [AFTER, "four"]
+    assert damaged.shown(until="2020-11-23T12:00:00.000000001Z") == ["one", "two", AFTER]
+
+
+def test_the_lines_after_zero_bytes_are_saved(damaged: Scenario) -> None:
+    damaged.replace("patroni", "14:00 five")
+    assert damaged.shown() == ["one", "two", AFTER, "four", "five"]
+
+
+def test_following_begins_after_zero_bytes(damaged: Scenario) -> None:
+    damaged.shown(follow=True)
+    assert (damaged.root / "last-options").read_text().startswith("--tail 2 --follow ")
+
+
+def test_docker_reads_a_tail_without_zero_bytes(damaged: Scenario) -> None:
+    assert damaged.shown(tail=2) == ["one", "two"]
+
+
+def test_the_evidence_has_the_lines_after_zero_bytes(damaged: Scenario) -> None:
+    assert read_log_tail(damaged.runtime, "patroni")[-1] == "  four"
+    for fact in (LogsFact(("patroni",)), FailedStartsFact()):
+        assert damaged.host.run(["sh", "-c", fact.script]).stdout.endswith("\nfour\n")
+
+
+def test_recent_lines_are_found_after_zero_bytes(damaged: Scenario) -> None:
+    with (damaged.containers / "patroni/json.log").open("a") as log:
+        log.write(record(f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S}Z", "now\n"))
+    assert damaged.host.run(logs_command("patroni", "--since", "600s")).stdout == "now\n"
+
+
+def test_the_journal_knows_that_reading_a_log_changes_nothing() -> None:
+    assert JournalEntry(datetime.now(UTC), "db-1", tuple(logs_command("patroni")), 0, 0.1).is_read_only

@@ -208,7 +208,7 @@ def test_the_limit_of_an_exited_container_is_changed_without_a_usage_check() -> 
     scenario.found["State"]["Status"] = "exited"
     scenario.falls_over = True
     assert scenario.apply(SPEC) == [Status.FAILED, Status.CHANGED]
-    assert [argv[1] for argv in scenario.host.journal if argv[0] == "docker"] == ["start", "update", "logs"]
+    assert [argv[1] for argv in scenario.host.journal if argv[0] == "docker"] == ["start", "update"]
     assert scenario.shown == (GB, GB)
 
 

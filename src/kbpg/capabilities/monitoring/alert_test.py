@@ -24,6 +24,7 @@ from kbpg.engine.model import Runtime
 from kbpg.engine.transport import rest
 from kbpg.inventory.types import LOOPBACK
 from kbpg.services.docker import PROMETHEUS_CONTAINERS
+from kbpg.services.docker_logs import logs_command
 from kbpg.services.files import FileFact, content_digest
 from kbpg.services.layout import ALERTMANAGER, host_paths
 
@@ -141,7 +142,8 @@ def _await_deliveries(
     runtime: Runtime, fingerprint: str, receivers: list[Mapping[str, Any]], timeout: int
 ) -> list[Delivery]:
     def read() -> list[Delivery]:
-        log = runtime.host.run(["docker", "logs", f"--since={timeout + 60}s", ALERTMANAGER]).stderr
+        output = runtime.host.run(logs_command(ALERTMANAGER, "--since", f"{timeout + 60}s"))
+        log = output.stdout + output.stderr
         return [each for receiver in receivers for each in read_deliveries(log, fingerprint, receiver)]
 
     Poll(timeout, 1.0).until(lambda: all(each.accepted or each.error for each in read()))

@@ -12,6 +12,7 @@ from kbpg.capabilities.monitoring.deliveries import Delivery, read_heartbeat
 from kbpg.common.wait import Poll
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport import rest
+from kbpg.services.docker_logs import logs_command
 from kbpg.services.layout import ALERTMANAGER
 
 MAX_AGE = 75
@@ -27,8 +28,8 @@ NO_CALL = (
 def check_heartbeat(runtime: Runtime, url: str, timeout: int) -> Delivery:
     """Return the result of Alertmanager's current or next call. Its error may contain parts of `url`."""
     for _ in Poll(max(timeout, MAX_AGE), 1.0):
-        log = runtime.host.run(["docker", "logs", f"--since={MAX_AGE}s", ALERTMANAGER]).stderr
-        delivery = read_heartbeat(log)
+        log = runtime.host.run(logs_command(ALERTMANAGER, "--since", f"{MAX_AGE}s"))
+        delivery = read_heartbeat(log.stdout + log.stderr)
         if delivery.accepted or delivery.error:
             break
     else:

@@ -57,7 +57,7 @@ class LogFile:
                 self._file.seek(-len(line), os.SEEK_CUR)
                 return
             try:
-                record = json.loads(line.lstrip(b"\0").decode(errors="replace"))
+                record = json.loads(line.rpartition(b"\0")[2].decode(errors="replace"))
                 time = _with_nanoseconds(record["time"])
                 text = unfinished.pop(record["stream"], "") + record["log"]
             except (ValueError, KeyError, TypeError):  # damaged by a power loss or a full disk

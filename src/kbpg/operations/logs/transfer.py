@@ -13,11 +13,12 @@ from kbpg.common.local import load_host_script
 from kbpg.common.parallel import run_in_background
 from kbpg.engine.transport.attached import run_attached
 from kbpg.on_host.log_parsing.lines import EPOCH, LineSplitter, LogLine, Timestamp
+from kbpg.services.docker_logs import DOCKER_LOGS_FUNCTION
 
 if TYPE_CHECKING:
     from kbpg.engine.transport.ssh import SshHost
 
-_SCRIPT = load_host_script("logs.sh")
+_SCRIPT = DOCKER_LOGS_FUNCTION + load_host_script("logs.sh")
 _BUFFERED_CHUNKS = 8
 """Each has up to 256 kB. When the buffer is full, SSH makes the host wait."""
 

@@ -30,6 +30,7 @@ from kbpg.engine.transport.host import Output
 from kbpg.inventory.document import format_exact_size
 from kbpg.on_host.log_parsing.formats import lines_without_client_text
 from kbpg.services.docker import LABEL_INPUTS, LABEL_SPEC, ContainersFact, is_container_running
+from kbpg.services.docker_logs import logs_command
 from kbpg.services.files import FileFact
 from kbpg.services.layout import CONTAINER_UID, OWNER, host_paths
 from kbpg.services.machine import UNLIMITED, System, SystemFact, read_system_info
@@ -68,7 +69,7 @@ _CONNECTION_LOG_LINE = re.compile(CONNECTION_LOG_PATTERN)
 
 def docker_logs_command(name: str) -> list[str]:
     """Return the command that prints enough of the log for `filter_log_tail`."""
-    return ["docker", "logs", "--tail", str(LOG_SCAN_LINES), name]
+    return logs_command(name, "--tail", str(LOG_SCAN_LINES))
 
 
 def filter_log_tail(text: str, lines: int) -> list[str]:
