@@ -36,6 +36,7 @@ from kbpg.steps.resources.container import (
 from kbpg.steps.resources.etcd import (
     EtcdContainer,
     EtcdUser,
+    MissingMember,
     NoFormerEtcdUsers,
     OneMemberAtATime,
     UnchangedEtcdPorts,
@@ -73,6 +74,9 @@ class StoreStages:
     def members(self) -> Sequence[Stage]:
         return ()
 
+    def restarts(self) -> Sequence[Stage]:
+        return ()
+
     def after_nodes(self) -> Sequence[Stage]:
         return ()
 
@@ -95,16 +99,22 @@ class EtcdStages(StoreStages):
     def members(self) -> Sequence[Stage]:
         context = self.context
         hosts = context.topology.voter_hosts
-        containers = tuple(Placed(h.name, _container(context, h)) for h in hosts)
+        missing = tuple(Placed(h.name, _container(MissingMember, context, h)) for h in hosts)
         return (
             Stage(
                 "etcd image",
                 (Placed(CONTROLLER, Images(ETCD, [etcd_image(context)], context.topology.voters)),),
             ),
             Stage("etcd files", tuple(Placed(h.name, each) for h in hosts for each in _files(context, h))),
-            Stage("etcd members", containers, OneMemberAtATime(context)),
+            Stage("missing etcd members", missing, OneMemberAtATime(context)),
             Stage(StageId.ETCD_USER, (Placed(CLUSTER, EtcdUser(context)),)),
         )
+
+    def restarts(self) -> Sequence[Stage]:
+        context = self.context
+        hosts = context.topology.voter_hosts
+        containers = tuple(Placed(h.name, _container(EtcdContainer, context, h)) for h in hosts)
+        return (Stage("etcd members", containers, OneMemberAtATime(context)),)
 
     def after_nodes(self) -> Sequence[Stage]:
         return (Stage(StageId.FORMER_ETCD_USERS, (Placed(CLUSTER, NoFormerEtcdUsers(self.context)),)),)
@@ -165,7 +175,12 @@ def member_directories(context: Context) -> Sequence[str]:
 
 def store_stages(context: Context) -> Sequence[Stage]:
     """Return the stages after which Patroni can use the store."""
-    return (*_store(context).access(), *_store(context).members())
+    return (*_store(context).access(), *_store(context).members(), *restart_stages(context))
+
+
+def restart_stages(context: Context) -> Sequence[Stage]:
+    """These follow the nodes: a Patroni from before kbpg 0.7 may stop the primary when a member restarts."""
+    return _store(context).restarts()
 
 
 def stages_after_nodes(context: Context) -> Sequence[Stage]:
@@ -232,7 +247,7 @@ def _files(context: Context, host: Host) -> list[Resource]:
     ]
 
 
-def _container(context: Context, host: Host) -> EtcdContainer:
+def _container(kind: type[EtcdContainer], context: Context, host: Host) -> EtcdContainer:
     paths = host_paths(context)
     ports = context.inventory.ports
     image = etcd_image(context)
@@ -270,7 +285,7 @@ def _container(context: Context, host: Host) -> EtcdContainer:
         restart_for=combined_digest([context.pki.ca]),
         cpu_shares=DATABASE_CPU_SHARES,
     )
-    return EtcdContainer(context, spec, ContainerConfiguration(ETCD, paths.loaded_config_marker(ETCD), ""))
+    return kind(context, spec, ContainerConfiguration(ETCD, paths.loaded_config_marker(ETCD), ""))
 
 
 class NoVote(Requirement):

@@ -118,6 +118,7 @@ def stages(
         *consensus.stages_before_nodes(context, adopting=adopting),
         *first_data,
         *(_adoption_stages(context, rollout) if adopting else _managed_node_stages(context, rollout)),
+        *consensus.restart_stages(context),
         Stage(StageId.CLUSTER_HEALTHY, (Placed(CLUSTER, cluster_healthy_probe(context)),)),
         Stage(StageId.IDENTITY, on_each(names, RecordedSystemIdentifier(context, node))),
         Stage(

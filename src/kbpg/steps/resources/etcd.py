@@ -266,6 +266,20 @@ class EtcdContainer(BackgroundContainer):
         self._members.await_quorum(runtime, [runtime.place])
 
 
+class MissingMember(EtcdContainer):
+    """Has no difference while the member is part of a quorum. A later stage restarts such a one."""
+
+    def __init__(self, context: Context, spec: ContainerSpec, config: ContainerConfiguration) -> None:
+        super().__init__(context, spec, config)
+        self.id = "etcd:member"
+
+    def have(self, facts: Facts) -> Want:
+        has_quorum = facts.here in self._members.with_quorum(facts)
+        if has_quorum and not self._members.must_join(facts, facts.here):
+            return self.want(facts)
+        return super().have(facts)
+
+
 class OneMemberAtATime(ParallelRollout):
     """Starts the members that are down, then adds new ones, and only then restarts those that are running."""
 
