@@ -15,7 +15,11 @@ from kbpg.engine.facts import Facts, FactsByHost, NotKnown
 from kbpg.engine.model import Runtime
 from kbpg.services.data_directory import Ownership, cluster_record_fact, data_directory_fact
 from kbpg.services.layout import host_paths
-from kbpg.services.volumes import MissingVolumesFact, late_mount_command
+from kbpg.services.volumes import MissingLinkTargetFact, MissingVolumesFact, late_mount_command
+
+LOST_VOLUME_ADVICE = (
+    "mount the volume that has that directory; if it is lost, mount an empty one in its place"
+)
 
 
 @dataclass(frozen=True)
@@ -34,9 +38,18 @@ def data_volumes_fact(context: Context) -> MissingVolumesFact:
     return MissingVolumesFact((f"{host_paths(context).pgdata}/pg_wal",))
 
 
+def link_target_fact(context: Context) -> MissingLinkTargetFact:
+    return MissingLinkTargetFact(host_paths(context).data_mount)
+
+
 def missing_data_facts(context: Context) -> FactsByHost:
     inventory = context.inventory
-    facts = (data_directory_fact(inventory), cluster_record_fact(inventory), data_volumes_fact(context))
+    facts = (
+        data_directory_fact(inventory),
+        cluster_record_fact(inventory),
+        data_volumes_fact(context),
+        link_target_fact(context),
+    )
     return dict.fromkeys(context.db_names, facts)
 
 
@@ -50,6 +63,8 @@ def find_missing_data(context: Context, facts: Facts) -> dict[str, MissingData]:
         # Data that is visible without the volume is an outdated copy
         if volume := find_unmounted_volume(context, facts, name):
             missing[name] = volume
+        elif target := facts.get_or_none(link_target_fact(context), name):
+            missing[name] = missing_link_target(context, target)
         elif state and not state.present and may_have_had_data:
             missing[name] = MissingData(f"{state.path} is missing or empty")
     return missing
@@ -86,6 +101,10 @@ def require_volumes_mounted(runtime: Runtime, names: Iterable[str], action: str,
 def unmounted_volume(context: Context, host: str, point: str) -> MissingData:
     command = late_mount_command(point, host_paths(context).data_mount)
     return MissingData(f"{point} is in /etc/fstab but not mounted", context.ssh_command(host, command))
+
+
+def missing_link_target(context: Context, target: str) -> MissingData:
+    return MissingData(f"{host_paths(context).data_mount} is a link to {target}, which is missing")
 
 
 def _may_have_been_initialized(context: Context, facts: Facts) -> bool:

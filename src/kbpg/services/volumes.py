@@ -8,8 +8,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 
-from kbpg.engine.facts import ShellFact
+from kbpg.common.local import load_host_script
+from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.transport.host import Output
+from kbpg.services.layout import OWNER, PATRONI, PGBACKREST, PGBACKREST_BACKUP, POSTGRES_RUNNING_TEST
 
 _SEPARATOR = "--- kbpg"
 
@@ -95,6 +97,32 @@ class KeptDataVolumeFact(ShellFact[str | None]):
         return next(
             (str(point) for real in mounts.resolved if (point := mounts.missing_volume_of(real))), None
         )
+
+
+@dataclass(frozen=True)
+class MissingLinkTargetFact(ShellFact[str | None]):
+    """The directory that `data_mount` links to, if it is missing and PostgreSQL is not running."""
+
+    data_mount: str
+
+    @property
+    def script(self) -> str:
+        words = ("kbpg", self.data_mount, PATRONI, POSTGRES_RUNNING_TEST)
+        return shlex.join(["sh", "-c", load_host_script("missing-link-target.sh"), *words])
+
+    def parse(self, output: Output) -> str | None:
+        if not output.ok:
+            raise NotKnown(f"could not follow the link {self.data_mount}: {output.stderr.strip()}")
+        return output.stdout.strip() or None
+
+
+def create_link_target_command(target: str) -> str:
+    """Return a command that creates `target` and starts the node on it, only if its parent is a mounted volume."""
+    volume = shlex.quote(str(PurePosixPath(target).parent))
+    create = f"install -d -m 0700 {shlex.quote(target)} && chown {OWNER} {shlex.quote(target)}"
+    existing = 'docker ps -a --format "{{.Names}}"'
+    affected = f"grep -x -e {PATRONI} -e {PGBACKREST} -e {PGBACKREST_BACKUP}"
+    return f"mountpoint {volume} && {create} && {existing} | {affected} | xargs -r docker restart"
 
 
 def late_mount_command(point: str, path: str) -> str:

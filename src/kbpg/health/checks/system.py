@@ -102,10 +102,10 @@ SYSTEM_CHECKS = (
     ),
     Check(
         "volume-unmounted",
-        "a volume is not mounted",
+        "a volume is not mounted, or has been replaced",
         Severity.CRITICAL,
-        "the data or backups on it are missing, and new files would go to the disk that holds the mount point",
-        "mount it, then restart the containers on {host}",
+        "the data or backups that belong on it are missing, or are written to the disk that holds the mount point",
+        "run the command that kbpg prints for {host}; never mount a volume over live data",
         observe_preflight(check_volumes_mounted),
         explained_by=("host-unreachable", "ssh-refused"),
     ),

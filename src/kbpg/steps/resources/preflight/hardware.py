@@ -8,7 +8,8 @@ from kbpg.inventory.document import format_exact_size
 from kbpg.services.data_directory import data_directory_fact
 from kbpg.services.layout import OWNER
 from kbpg.services.machine import DiskFact, HardwareFact
-from kbpg.services.volumes import MissingVolumesFact, late_mount_command
+from kbpg.services.missing_data import LOST_VOLUME_ADVICE, link_target_fact, missing_link_target
+from kbpg.services.volumes import MissingVolumesFact, create_link_target_command, late_mount_command
 from kbpg.steps.resources.files import DirectoryFact
 from kbpg.steps.resources.preflight.data import is_in_initialized_cluster
 from kbpg.steps.resources.preflight.subject import PreflightProblem, PreflightSubject
@@ -63,8 +64,7 @@ def _check_disk(subject: PreflightSubject, path: str) -> PreflightProblem | None
     if seen.broken:
         return PreflightProblem(
             f"{seen.broken} is neither a directory nor a link to one, but is needed for {path}",
-            f"on the host: `ls -la {seen.broken}`, then mount the missing volume; remove the entry only if "
-            "its data is lost",
+            f"on the host: `ls -la {seen.broken}`; keep a link, or the data would go to the disk that holds it",
         )
     if seen.read_only:
         return PreflightProblem(
@@ -106,11 +106,19 @@ def check_mount_directories(subject: PreflightSubject) -> PreflightProblem | Non
 
 
 def check_volumes_mounted(subject: PreflightSubject) -> PreflightProblem | None:
-    """Every volume that /etc/fstab lists for the cluster's directories is mounted."""
+    """Every volume that /etc/fstab lists for the cluster's directories is mounted, and has the moved data."""
     for path, point in subject.get_fact(MissingVolumesFact(subject.needs.paths)).items():
         return PreflightProblem(
             f"{point} is in /etc/fstab but not mounted, so {path} would be on the wrong disk",
             f"on the host: `{late_mount_command(point, path)}`; then run kbpg apply-all",
+        )
+    context = subject.context
+    if context is None or not subject.inventory.is_db(subject.host.name):
+        return None
+    if target := subject.facts.get_or_none(link_target_fact(context), subject.host.name):
+        return PreflightProblem(
+            missing_link_target(context, target).reason,
+            f"{LOST_VOLUME_ADVICE}, and run on the host: `{create_link_target_command(target)}`",
         )
     return None
 

@@ -13,7 +13,7 @@ from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact
 from kbpg.services.data_directory import cluster_record_fact, data_directory_fact
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.machine import ClockFact, DiskFact, HardwareFact, SystemFact
-from kbpg.services.missing_data import data_volumes_fact
+from kbpg.services.missing_data import data_volumes_fact, link_target_fact
 from kbpg.services.volumes import MissingVolumesFact
 from kbpg.steps.resources.adoption import AdoptionCheck
 from kbpg.steps.resources.files import DirectoryFact
@@ -101,6 +101,8 @@ class Preflight(Requirement):
         own += [DiskFact(path) for path in self._needs.directories]
         own += [DirectoryFact(path) for path in self._needs.mounts]
         own += [RulesFact(), FirewallNameFact(), MissingVolumesFact(self._needs.paths)]
+        if inventory.is_db(place):
+            own.append(link_target_fact(context))
         yield from ((place, fact) for fact in own)
         for host in inventory.hosts:
             yield host.name, SystemFact()

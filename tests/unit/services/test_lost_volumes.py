@@ -1,0 +1,102 @@
+"""A volume that was replaced or never mounted. The queries and the printed commands run in a real shell."""
+
+import os
+import subprocess
+
+import pytest
+from tests.fakes.health_scenario import Scenario
+from tests.fakes.small_cluster import context, hosts, looking
+
+from kbpg.engine.facts import NotKnown
+from kbpg.engine.transport.host import Output
+from kbpg.services.data_directory import DataState, data_directory_fact
+from kbpg.services.layout import host_paths
+from kbpg.services.missing_data import MissingData, data_volumes_fact, link_target_fact
+from kbpg.services.volumes import MissingLinkTargetFact, create_link_target_command
+from kbpg.steps.resources.wal_position import read_hosts_without_data
+
+CONTEXT = context()
+PATHS = host_paths(CONTEXT)
+DATA, VOLUMES = data_directory_fact(CONTEXT.inventory).key, data_volumes_fact(CONTEXT).key
+TARGET = "/mnt/data/kbpg-data-1"
+CAUSE = f"{PATHS.data_mount} is a link to {TARGET}, which is missing"
+REPLACED = {DATA: DataState(PATHS.pgdata, present=False), link_target_fact(CONTEXT).key: TARGET}
+UNMOUNTED = {VOLUMES: {f"{PATHS.pgdata}/pg_wal": "/mnt/data"}}
+
+
+def runtime(first):
+    """Return a cluster whose db-1 has these facts."""
+    usual = {DATA: DataState(PATHS.pgdata, True, "16", "7"), VOLUMES: {}}
+    return looking(hosts(), CONTEXT, lambda name: usual | (first if name == "db-1" else {}))
+
+
+@pytest.fixture
+def shell(tmp_path):
+    """Return a function that runs a script. Its keyword arguments are stubs for programs."""
+
+    def run(script, **stubs):
+        (tmp_path / "bin").mkdir(exist_ok=True)
+        for name, body in stubs.items():
+            (tmp_path / "bin" / name).write_text(f"#!/bin/sh\n{body}\n")
+            (tmp_path / "bin" / name).chmod(0o755)
+        environment = {**os.environ, "PATH": f"{tmp_path}/bin:{os.environ['PATH']}"}
+        ran = subprocess.run(
+            ["sh", "-c", script], env=environment, capture_output=True, text=True, check=False
+        )
+        return Output(ran.returncode, ran.stdout, ran.stderr)
+
+    return run
+
+
+# --- An empty volume has replaced the one with the link's target ---
+
+
+@pytest.mark.external
+def test_only_a_dangling_link_of_a_stopped_node_has_lost_its_target(tmp_path, shell):
+    link, target = tmp_path / "my data", tmp_path / "volume/kbpg-data-1"
+    fact = MissingLinkTargetFact(str(link))
+
+    def missing(docker="exit 1"):
+        return fact.parse(shell(fact.script, docker=docker))
+
+    assert missing() is None
+    link.symlink_to(target)
+    assert missing() == str(target)
+    assert missing(docker="exit 0") is None  # PostgreSQL is running on data that a volume hides
+    with pytest.raises(NotKnown, match="Docker is not responding"):
+        missing(docker="exit 124")
+    target.mkdir(parents=True)
+    assert missing() is None
+
+
+@pytest.mark.external
+def test_the_target_is_created_only_on_a_mounted_volume(tmp_path, shell):
+    target = tmp_path / "my volume/kbpg-data-1"
+    target.parent.mkdir()
+    command = create_link_target_command(str(target))
+    docker = (
+        "if [ $1 = ps ]; then printf '%s\\n' etcd patroni kbpg-former-patroni-1 pgbackrest; else echo $*; fi"
+    )
+
+    assert not shell(command, docker=docker, chown="").ok
+    assert not target.exists()
+
+    output = shell(command, mountpoint=f'[ "$1" = "{target.parent}" ]')
+    assert output.stdout == "restart patroni pgbackrest\n"
+    assert target.is_dir()
+
+
+def test_diagnose_names_the_missing_target():
+    scenario = Scenario()
+    scenario.report("db-2", link_target_fact(scenario.context), TARGET)
+    (finding,) = scenario.diagnose().findings_with_ids("volume-unmounted")
+    assert (finding.host, finding.seen) == ("db-2", CAUSE)
+    assert finding.remedy.split("`")[1] == create_link_target_command(TARGET)
+
+
+def test_a_missing_target_is_missing_data_that_no_command_mounts():
+    assert read_hosts_without_data(runtime(REPLACED)) == {"db-1": MissingData(CAUSE)}
+
+
+def test_the_target_of_an_unmounted_volume_is_not_lost():
+    assert read_hosts_without_data(runtime(REPLACED | UNMOUNTED))["db-1"].mount_command
