@@ -24,10 +24,10 @@ from kbpg.services.consensus import consensus_store, member_addresses
 from kbpg.services.docker import DB_CONTAINERS, ContainersFact
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
+from kbpg.services.missing_data import require_volumes_mounted
 from kbpg.services.node_work import Activity, NodeWorkFact
 from kbpg.services.patroni import CLONING_STATE, NodeFact, following_replicas
 from kbpg.services.raft import require_no_unfinished_rebuild
-from kbpg.services.volumes import MissingVolumesFact
 from kbpg.steps.resources.container import read_log_tail
 
 CLONE_STALL_TIMEOUT = 180.0
@@ -193,9 +193,8 @@ def _start_patroni_after_error(
 def require_data_replaceable(runtime: Runtime, watch: ReplicaInspector, host: str) -> ReplicaState:
     """Read and return the replica's state. Raises `Refused` if the data of `host` must not be replaced."""
     seen = watch.read_state(runtime)
-    data = host_paths(runtime.context).data_mount
-    if not seen.identifier and (missing := runtime.read(MissingVolumesFact((data,)), host)):
-        raise Refused(f"the data of {host} is on {missing[data]}, which is not mounted", hint="kbpg diagnose")
+    if not seen.identifier:
+        require_volumes_mounted(runtime, [host], "clone the primary", "its data on a volume")
     if why := why_not_replace_data(seen):
         raise Refused(
             f"refusing to replace the data on {host}: {why}", hint=_manual_reinit_hint(runtime, host)

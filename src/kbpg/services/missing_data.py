@@ -6,7 +6,7 @@ Only the user can declare that data lost. See docs/adr/0034-first-primary.md.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from kbpg.common.errors import Refused
@@ -15,11 +15,14 @@ from kbpg.engine.facts import Facts, FactsByHost, NotKnown
 from kbpg.engine.model import Runtime
 from kbpg.services.data_directory import Ownership, cluster_record_fact, data_directory_fact
 from kbpg.services.layout import host_paths
-from kbpg.services.volumes import MissingLinkTargetFact, MissingVolumesFact, late_mount_command
-
-LOST_VOLUME_ADVICE = (
-    "mount the volume that has that directory; if it is lost, mount an empty one in its place"
+from kbpg.services.volumes import (
+    MissingLinkTargetFact,
+    MissingVolumesFact,
+    create_link_target_command,
+    late_mount_command,
 )
+
+LOST_VOLUME_ADVICE = "mount the volume that has it; if that is lost, mount an empty one in its place"
 
 
 @dataclass(frozen=True)
@@ -81,20 +84,35 @@ def find_unmounted_volume(context: Context, facts: Facts, host: str) -> MissingD
 def read_unmounted_volumes(runtime: Runtime, names: Iterable[str]) -> dict[str, MissingData]:
     """Raises `HostError` if a host's mounts cannot be read."""
     context = runtime.context
-    queries = dict.fromkeys(names, (data_volumes_fact(context),))
+    queries = dict.fromkeys(names, (data_volumes_fact(context), link_target_fact(context)))
     facts = runtime.refresh_facts(queries)
     for name in queries:
         facts.require(data_volumes_fact(context), name)
     return {name: found for name in queries if (found := find_unmounted_volume(context, facts, name))}
 
 
-def require_volumes_mounted(runtime: Runtime, names: Iterable[str], action: str, hidden: str) -> None:
-    """Raise `Refused` if a volume is not mounted that may have what is `hidden`. An empty directory is accepted."""
+def require_volumes_mounted(runtime: Runtime, names: Sequence[str], action: str, hidden: str) -> None:
+    """Raise `Refused` if a volume is not mounted that may have what is `hidden`.
+
+    An empty directory is accepted, but not a dangling link, on which Docker starts no container.
+    """
     if missing := read_unmounted_volumes(runtime, names):
         raise Refused(
             f"cannot {action}: {', '.join(missing)} may have {hidden}",
             detail=[*(f"{name}: {why}" for name, why in missing.items()), *describe_mount_commands(missing)],
             hint="if the volume is permanently lost, mount an empty one, or remove it from /etc/fstab",
+        )
+    context = runtime.context
+    detail = []
+    for name in names:
+        if target := runtime.facts.get_or_none(link_target_fact(context), name):
+            detail.append(f"{name}: {missing_link_target(context, target)}:")
+            detail.append(f"  {context.ssh_command(name, create_link_target_command(target))}")
+    if detail:
+        raise Refused(
+            f"cannot {action}: a data volume is missing or has been replaced",
+            detail=detail,
+            hint=f"{LOST_VOLUME_ADVICE}, and run the command above; then try again",
         )
 
 

@@ -1,6 +1,9 @@
 """Volumes that were replaced or never mounted. Each is a bind mount."""
 
+import re
+
 import pytest
+from tests.lab.backups import BackupCluster
 from tests.lab.faults import assert_kept, await_findings, primary_and_replicas, write_row
 from tests.lab.hints import Terminal
 
@@ -57,3 +60,28 @@ def test_a_replica_is_cloned_onto_the_volume_that_replaces_its_own(lab):
     assert_kept(lab)
     assert_runs_on_the_volume(lab, host)
     assert "volume-unmounted" not in lab.findings()
+
+
+@pytest.mark.layout("backup")
+def test_a_restore_without_a_primary_names_the_replaced_volume(lab):
+    cluster = BackupCluster(lab)
+    primary, host, other = primary_and_replicas(lab)
+    move_and_lose_volume(lab, host)
+    lab.sh(host, f"mount {VOLUME}")
+    table = cluster.create_table(1)
+    target = cluster.now()
+    cluster.insert(table, 2)
+    cluster.archive()
+    broken = (primary, other)
+    lab.everywhere(f"rmdir {DATA}/pgdata/pg_notify", broken)
+    lab.everywhere("docker exec -u 999 patroni pg_ctl stop --no-wait -m immediate", broken)
+    lab.until(lambda: all(lab.rest(each)["state"] != "running" for each in broken), 30, "PostgreSQL stops")
+
+    terminal = Terminal(lab)
+    restore = f"kbpg restore --yes --to {target}"
+    terminal.run(restore, code=1)
+    assert f"{DATA} is a link to {VOLUME}/kbpg-data-" in terminal.output
+    terminal.follow_in_shell(rf"ssh .*@{re.escape(lab.addresses[host])} .*mountpoint .*")
+    terminal.run(restore)
+    cluster.assert_rows_on_every_node(table, [1])
+    assert_runs_on_the_volume(lab, host)

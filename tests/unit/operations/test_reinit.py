@@ -37,11 +37,12 @@ from kbpg.services.docker import DB_CONTAINERS, ContainersFact
 from kbpg.services.files import FileState
 from kbpg.services.layout import host_paths
 from kbpg.services.machine import Disk
+from kbpg.services.missing_data import data_volumes_fact
 from kbpg.services.node_work import Activity, NodeWork, NodeWorkFact, Process
 from kbpg.services.patroni import CLONING_STATE, NodeStatus, StreamingReplica
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.state_file import RAFT_REBUILD_STATE
-from kbpg.services.volumes import MissingVolumesFact
+from kbpg.services.volumes import MissingLinkTargetFact
 
 pytestmark = pytest.mark.usefixtures("clock")
 
@@ -66,6 +67,7 @@ class Cluster:
     data: DataState = WHOLE
     record: str = RECORD
     missing_volumes: dict[str, str] = field(default_factory=dict)
+    missing_target: str | None = None
     started: list[str] = field(default_factory=lambda: [""])
     """The start time of db-2's postmaster at each poll. The last one repeats."""
     hosts: dict[str, FakeHost] = field(default_factory=dict)
@@ -94,7 +96,8 @@ class Cluster:
             watch._self.key: ((name != self.leader, "7"),) if up else NotKnown("no answer"),
             watch._room.key: (GB, self.free),
             watch._data.key: self.data,
-            MissingVolumesFact((PATHS.data_mount,)).key: self.missing_volumes,
+            data_volumes_fact(CONTEXT).key: self.missing_volumes,
+            MissingLinkTargetFact(PATHS.data_mount).key: self.missing_target,
             RAFT_REBUILD_STATE.fact(CONTEXT).key: FileState("0:0", 0o600, "", "{}")
             if name == self.rebuilding
             else None,
@@ -140,7 +143,15 @@ def test_data_is_moved_between_stop_and_start_and_kept(cluster: Cluster) -> None
 def test_a_node_is_not_cloned_without_its_volume(cluster: Cluster) -> None:
     cluster.data = DataState(PATHS.pgdata, present=False)
     cluster.missing_volumes = {PATHS.data_mount: "/mnt/data"}
-    with pytest.raises(Refused, match="/mnt/data, which is not mounted"):
+    with pytest.raises(Refused, match="db-2 may have its data on a volume"):
+        reinitialize(cluster.runtime(), "db-2")
+    assert cluster.did() == []
+
+
+def test_a_node_is_not_cloned_behind_a_dangling_link(cluster: Cluster) -> None:
+    cluster.data = DataState(PATHS.pgdata, present=False)
+    cluster.missing_target = "/mnt/data/kbpg-data-1"
+    with pytest.raises(Refused, match="has been replaced"):
         reinitialize(cluster.runtime(), "db-2")
     assert cluster.did() == []
 

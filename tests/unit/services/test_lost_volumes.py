@@ -1,17 +1,26 @@
 """A volume that was replaced or never mounted. The queries and the printed commands run in a real shell."""
 
 import os
+import shlex
 import subprocess
 
 import pytest
 from tests.fakes.health_scenario import Scenario
 from tests.fakes.small_cluster import context, hosts, looking
 
+from kbpg.capabilities.backup.operations import restore_copy
+from kbpg.common.errors import Refused
+from kbpg.common.local import load_host_script
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.transport.host import Output
 from kbpg.services.data_directory import DataState, data_directory_fact
 from kbpg.services.layout import host_paths
-from kbpg.services.missing_data import MissingData, data_volumes_fact, link_target_fact
+from kbpg.services.missing_data import (
+    MissingData,
+    data_volumes_fact,
+    link_target_fact,
+    require_volumes_mounted,
+)
 from kbpg.services.volumes import MissingLinkTargetFact, create_link_target_command
 from kbpg.steps.resources.wal_position import read_hosts_without_data
 
@@ -100,3 +109,31 @@ def test_a_missing_target_is_missing_data_that_no_command_mounts():
 
 def test_the_target_of_an_unmounted_volume_is_not_lost():
     assert read_hosts_without_data(runtime(REPLACED | UNMOUNTED))["db-1"].mount_command
+
+
+def test_a_restore_is_refused_before_docker_meets_the_dangling_link():
+    with pytest.raises(Refused, match="cannot restore") as refusal:
+        restore_copy._await_primary(runtime(REPLACED), required=False)
+    cause, command = refusal.value.detail
+    assert CAUSE in cause
+    assert shlex.split(command)[-1] == create_link_target_command(TARGET)
+
+
+@pytest.mark.external
+def test_destroy_passes_over_a_dangling_link(tmp_path, shell):
+    (tmp_path / "data").symlink_to(tmp_path / "lost")
+    removal = [
+        "sh",
+        "-c",
+        load_host_script("remove-linked-data.sh"),
+        "remove",
+        f"{tmp_path}/data",
+        str(tmp_path),
+    ]
+    assert shell(shlex.join(removal)).ok
+
+
+def test_an_unmounted_volume_is_to_be_mounted_first():
+    with pytest.raises(Refused, match="db-1 may have commits") as refusal:
+        require_volumes_mounted(runtime(REPLACED | UNMOUNTED), ["db-1"], "rejoin", "commits")
+    assert "install" not in str(refusal.value.detail)

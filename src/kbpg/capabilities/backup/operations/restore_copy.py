@@ -179,9 +179,11 @@ def _await_primary(runtime: Runtime, *, required: bool) -> tuple[str, int]:
     names = runtime.context.topology.promotable
     node = NodeFact(runtime.context.inventory.ports.patroni)
     found = current_primary(runtime)
-    for name in (
+    stopped = [
         each for each in names if not found[0] and not required and not runtime.facts.get_or_none(node, each)
-    ):
+    ]
+    require_volumes_mounted(runtime, stopped, "restore", "commits that the WAL archive lacks")
+    for name in stopped:
         runtime.report(f"{name}: starting Patroni, which the cutover needs")
         start_container(runtime, name, PATRONI)
     for _ in runtime.poll(runtime.context.inventory.timers.ttl + 10):
