@@ -18,7 +18,7 @@ from kbpg.engine.transport.host import DEFAULT_TIMEOUT, RELEASE_TIMEOUT, Output,
 from kbpg.engine.transport.settings import HeldLock
 from kbpg.engine.transport.tunnel import PortForward
 from kbpg.services.path_mtu import PathMtuFact
-from kbpg.services.volumes import MissingLinkTargetFact
+from kbpg.services.volumes import DataInUseFact, MissingLinkTargetFact
 
 Program = Callable[["FakeHost", Sequence[str], bytes], Output]
 """A fake program. It receives the host, its arguments without its name, and all of its standard input."""
@@ -26,7 +26,7 @@ Program = Callable[["FakeHost", Sequence[str], bytes], Output]
 Answer = Callable[["FakeHost", Any], Output]
 """Answers the queries of one type from the host's state."""
 
-SILENT_IF_HEALTHY = (PathMtuFact, MissingLinkTargetFact)
+SILENT_BY_DEFAULT = (PathMtuFact, MissingLinkTargetFact, DataInUseFact)
 """Queries of many commands, which print nothing unless a test answers them."""
 
 
@@ -111,7 +111,7 @@ class FakeHost(Writer):
             if question.key in answered:
                 raise ValueError(f"duplicate query keys: {question.key}")
             answer = next((self.answers[kind] for kind in type(question).mro() if kind in self.answers), None)
-            if answer is None and isinstance(question, SILENT_IF_HEALTHY):
+            if answer is None and isinstance(question, SILENT_BY_DEFAULT):
                 answered[question.key] = Output(0, "", "")
                 continue
             if answer is None:

@@ -103,7 +103,7 @@ from kbpg.services.sql_facts import RowsFact
 from kbpg.services.temp_files import InitialTempFileLimitFact, TempFilesFact
 from kbpg.services.templates import render
 from kbpg.services.virtual_ip import AddressesFact, ClientQueryFact, OtherHolderFact, ReachableFact
-from kbpg.services.volumes import MissingLinkTargetFact, MissingVolumesFact
+from kbpg.services.volumes import DataInUseFact, MissingLinkTargetFact, MissingVolumesFact
 from kbpg.steps.images import patroni_image, proxy_images
 from kbpg.steps.resources.adoption import AdoptionCheck
 from kbpg.steps.resources.connection_budget import DirectClientsFact
@@ -433,6 +433,7 @@ class Scenario:
             FirewallNameFact: "",
             MissingVolumesFact: {},
             MissingLinkTargetFact: None,
+            DataInUseFact: True,
             OutdatedPgbouncerFact: "",
             UnknownStatementsFact: (),
             ClockFact: ClockOffset(0.0, 0.01),

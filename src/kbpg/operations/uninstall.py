@@ -75,7 +75,7 @@ from kbpg.services.layout import (
     host_paths,
     patroni_image_name,
 )
-from kbpg.services.missing_data import MissingData, data_volumes_fact, find_unmounted_volume, unmounted_volume
+from kbpg.services.missing_data import MissingData, find_unmounted_volume, unmounted_volume, volume_facts
 from kbpg.services.patroni import read_nodes
 from kbpg.services.saved_logs import remove_retired_containers
 from kbpg.services.sql_facts import RowsFact
@@ -147,7 +147,7 @@ def _footprint_facts(context: Context, name: str) -> tuple[Fact[object], ...]:
         DataFact(mount),
         cluster_record_fact(context.inventory),
         RoomFact(mount, mount),
-        data_volumes_fact(context),
+        *volume_facts(context),
         KeptDataVolumeFact(mount),
     )
     return (

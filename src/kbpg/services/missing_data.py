@@ -11,11 +11,12 @@ from dataclasses import dataclass
 
 from kbpg.common.errors import Refused
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, FactsByHost, NotKnown
+from kbpg.engine.facts import Fact, Facts, FactsByHost, NotKnown
 from kbpg.engine.model import Runtime
 from kbpg.services.data_directory import Ownership, cluster_record_fact, data_directory_fact
 from kbpg.services.layout import host_paths
 from kbpg.services.volumes import (
+    DataInUseFact,
     MissingLinkTargetFact,
     MissingVolumesFact,
     create_link_target_command,
@@ -45,14 +46,17 @@ def link_target_fact(context: Context) -> MissingLinkTargetFact:
     return MissingLinkTargetFact(host_paths(context).data_mount)
 
 
+def data_in_use_fact(context: Context) -> DataInUseFact:
+    return DataInUseFact(host_paths(context).pgdata)
+
+
+def volume_facts(context: Context) -> tuple[Fact[object], ...]:
+    return data_volumes_fact(context), link_target_fact(context), data_in_use_fact(context)
+
+
 def missing_data_facts(context: Context) -> FactsByHost:
     inventory = context.inventory
-    facts = (
-        data_directory_fact(inventory),
-        cluster_record_fact(inventory),
-        data_volumes_fact(context),
-        link_target_fact(context),
-    )
+    facts = (data_directory_fact(inventory), cluster_record_fact(inventory), *volume_facts(context))
     return dict.fromkeys(context.db_names, facts)
 
 
@@ -74,8 +78,9 @@ def find_missing_data(context: Context, facts: Facts) -> dict[str, MissingData]:
 
 
 def find_unmounted_volume(context: Context, facts: Facts, host: str) -> MissingData | None:
+    """A node that is running on the directory beneath the volume lacks nothing: mounting would hide its data."""
     points = facts.get_or_none(data_volumes_fact(context), host)
-    if not points:
+    if not points or facts.get_or_none(data_in_use_fact(context), host):
         return None
     (point,) = points.values()
     return unmounted_volume(context, host, point)
@@ -84,7 +89,7 @@ def find_unmounted_volume(context: Context, facts: Facts, host: str) -> MissingD
 def read_unmounted_volumes(runtime: Runtime, names: Iterable[str]) -> dict[str, MissingData]:
     """Raises `HostError` if a host's mounts cannot be read."""
     context = runtime.context
-    queries = dict.fromkeys(names, (data_volumes_fact(context), link_target_fact(context)))
+    queries = dict.fromkeys(names, volume_facts(context))
     facts = runtime.refresh_facts(queries)
     for name in queries:
         facts.require(data_volumes_fact(context), name)

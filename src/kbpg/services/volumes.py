@@ -116,6 +116,27 @@ class MissingLinkTargetFact(ShellFact[str | None]):
         return output.stdout.strip() or None
 
 
+@dataclass(frozen=True)
+class DataInUseFact(ShellFact[bool]):
+    """Whether PostgreSQL is running on the directory that the host has at `pgdata`."""
+
+    pgdata: str
+
+    @property
+    def script(self) -> str:
+        return shlex.join(["sh", "-c", load_host_script("data-in-use.sh"), "kbpg", self.pgdata])
+
+    def parse(self, output: Output) -> bool:
+        return output.stdout.strip() == "yes"
+
+
+def change_mount_point_command(point: str, new_point: str) -> str:
+    """Return a command that gives the volume another mount point in /etc/fstab, and mounts it there."""
+    listed = re.escape(point.replace(" ", r"\040"))
+    edit = shlex.quote(rf"s#^(\s*\S+\s+){listed}/*\s#\1{new_point} #")
+    return f"sed -i.kbpg -E {edit} /etc/fstab && mkdir -p {new_point} && mount {new_point}"
+
+
 def create_link_target_command(target: str) -> str:
     """Return a command that creates `target` and starts the node on it, only if its parent is a mounted volume."""
     volume = shlex.quote(str(PurePosixPath(target).parent))

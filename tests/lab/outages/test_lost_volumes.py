@@ -6,6 +6,7 @@ import pytest
 from tests.lab.backups import BackupCluster
 from tests.lab.faults import assert_kept, await_findings, primary_and_replicas, write_row
 from tests.lab.hints import Terminal
+from tests.lab.load import no_client_errors
 
 DATA = "/opt/keybuzz/postgres/data"
 DISK = "/var/lib/docker/test-disk"
@@ -17,7 +18,7 @@ def lab(cluster):
     cluster.everywhere(f"rm -rf {DISK}; mkdir {DISK}", cluster.db)
     yield cluster
     cluster.everywhere(
-        f"touch /etc/fstab; sed -i /test-disk/d /etc/fstab; umount -l {VOLUME}; rm -rf {DISK}",
+        f"touch /etc/fstab; sed -i /test-disk/d /etc/fstab; umount -l {VOLUME} /mnt/kbpg-*; rm -rf {DISK}",
         cluster.db,
     )
 
@@ -85,3 +86,20 @@ def test_a_restore_without_a_primary_names_the_replaced_volume(lab):
     terminal.run(restore)
     cluster.assert_rows_on_every_node(table, [1])
     assert_runs_on_the_volume(lab, host)
+
+
+def test_nodes_that_run_beneath_their_volumes_move_onto_them(lab):
+    primary, replica, _ = primary_and_replicas(lab)
+    write_row(lab)
+    with no_client_errors(lab):
+        for host in (replica, primary):
+            lab.sh(host, f"touch {DISK}/unrelated; echo '{DISK} {DATA} none bind,nofail' >>/etc/fstab")
+            finding = volume_finding(lab, host)
+            assert "PostgreSQL is running on the directory beneath it" in finding["seen"]
+            change_mount_point, move = finding["remedy"].split("`")[1::2]
+            lab.sh(host, change_mount_point)
+            Terminal(lab).run(f"{move} --yes")
+            assert_runs_on_the_volume(lab, host)
+            lab.sh(host, f"test -e {DISK}/unrelated && test -s {DATA}.old-*/pgdata/PG_VERSION")
+    assert_kept(lab)
+    assert "volume-unmounted" not in lab.findings()

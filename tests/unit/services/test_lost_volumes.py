@@ -2,6 +2,7 @@
 
 import os
 import shlex
+import shutil
 import subprocess
 
 import pytest
@@ -17,12 +18,20 @@ from kbpg.services.data_directory import DataState, data_directory_fact
 from kbpg.services.layout import host_paths
 from kbpg.services.missing_data import (
     MissingData,
+    data_in_use_fact,
     data_volumes_fact,
     link_target_fact,
     require_volumes_mounted,
 )
-from kbpg.services.volumes import MissingLinkTargetFact, create_link_target_command
+from kbpg.services.volumes import (
+    DataInUseFact,
+    MissingLinkTargetFact,
+    MissingVolumesFact,
+    change_mount_point_command,
+    create_link_target_command,
+)
 from kbpg.steps.resources.wal_position import read_hosts_without_data
+from kbpg.steps.s01_prepare import host_requirements
 
 CONTEXT = context()
 PATHS = host_paths(CONTEXT)
@@ -137,3 +146,58 @@ def test_an_unmounted_volume_is_to_be_mounted_first():
     with pytest.raises(Refused, match="db-1 may have commits") as refusal:
         require_volumes_mounted(runtime(REPLACED | UNMOUNTED), ["db-1"], "rejoin", "commits")
     assert "install" not in str(refusal.value.detail)
+
+
+# --- The node is running on the directory beneath a volume ---
+
+
+@pytest.mark.external
+def test_data_is_in_use_while_a_started_postgresql_runs_in_that_very_directory(tmp_path, shell):
+    pgdata = tmp_path / "my data"
+    (pgdata / "pg_wal").mkdir(parents=True)
+    (tmp_path / "postgres").symlink_to(shutil.which("sh"))
+    fact = DataInUseFact(str(pgdata))
+
+    def is_in_use(status):
+        (pgdata / "postmaster.pid").write_text(f"7\n{status}\n")
+        return fact.parse(shell(fact.script))
+
+    assert not is_in_use("ready   ")  # the file of a crashed server
+    with subprocess.Popen([tmp_path / "postgres"], cwd=pgdata, stdin=subprocess.PIPE):
+        assert is_in_use("ready   ")
+        assert is_in_use("standby ")
+        assert not is_in_use("starting")
+        pgdata.rename(tmp_path / "unmounted")
+        shutil.copytree(tmp_path / "unmounted", pgdata)
+        assert not is_in_use("ready   ")
+
+
+def test_data_that_a_node_is_running_on_is_not_missing():
+    running = runtime(UNMOUNTED | {data_in_use_fact(CONTEXT).key: True})
+    assert read_hosts_without_data(running) == {}
+    require_volumes_mounted(running, ["db-1"], "rejoin", "commits")
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_diagnose_mounts_no_volume_over_a_running_node(is_running):
+    scenario = Scenario()
+    paths = host_requirements(scenario.context, scenario.context.inventory.host("db-2")).paths
+    scenario.report("db-2", MissingVolumesFact(paths), dict.fromkeys(paths, "/opt"))
+    scenario.report("db-2", data_in_use_fact(scenario.context), is_running)
+    (finding,) = scenario.diagnose().findings_with_ids("volume-unmounted")
+    assert ("mount /opt " in finding.remedy) is not is_running
+    assert ("`kbpg move-data --to /mnt/kbpg-opt --host db-2`" in finding.remedy) is is_running
+
+
+@pytest.mark.external
+@pytest.mark.parametrize(
+    ("point", "listed"),
+    [("/srv/pg-1", "/srv/pg-1"), ("/srv/pg-1", "/srv/pg-1/"), ("/srv/a.b #'$(c)", r"/srv/a.b\040#'$(c)")],
+)
+def test_only_the_volumes_own_mount_point_is_changed(tmp_path, shell, point, listed):
+    others = f"/dev/sdc {listed}2 ext4 defaults\n{listed} /elsewhere none bind\n"
+    fstab, new_point = tmp_path / "fstab", tmp_path / "new"
+    fstab.write_text(f"UUID=1\t{listed}\text4 nofail 0 2\n{others}")
+    command = change_mount_point_command(point, str(new_point)).replace("/etc/fstab", str(fstab))
+    assert shell(command, mount='[ -d "$1" ] && echo "$1"').stdout == f"{new_point}\n"
+    assert fstab.read_text() == f"UUID=1\t{new_point} ext4 nofail 0 2\n{others}"

@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 
 from kbpg.inventory.document import format_exact_size
 from kbpg.services.data_directory import data_directory_fact
 from kbpg.services.layout import OWNER
 from kbpg.services.machine import DiskFact, HardwareFact
-from kbpg.services.missing_data import LOST_VOLUME_ADVICE, link_target_fact, missing_link_target
-from kbpg.services.volumes import MissingVolumesFact, create_link_target_command, late_mount_command
+from kbpg.services.missing_data import (
+    LOST_VOLUME_ADVICE,
+    data_in_use_fact,
+    link_target_fact,
+    missing_link_target,
+)
+from kbpg.services.volumes import (
+    MissingVolumesFact,
+    change_mount_point_command,
+    create_link_target_command,
+    late_mount_command,
+)
 from kbpg.steps.resources.files import DirectoryFact
 from kbpg.steps.resources.preflight.data import is_in_initialized_cluster
 from kbpg.steps.resources.preflight.subject import PreflightProblem, PreflightSubject
@@ -107,20 +118,31 @@ def check_mount_directories(subject: PreflightSubject) -> PreflightProblem | Non
 
 def check_volumes_mounted(subject: PreflightSubject) -> PreflightProblem | None:
     """Every volume that /etc/fstab lists for the cluster's directories is mounted, and has the moved data."""
+    name = subject.host.name
+    context = subject.context if subject.inventory.is_db(name) else None
     for path, point in subject.get_fact(MissingVolumesFact(subject.needs.paths)).items():
+        holds_data = path in subject.needs.directories
+        if context and holds_data and subject.facts.get_or_none(data_in_use_fact(context), name):
+            return _running_beneath_volume(name, point)
         return PreflightProblem(
             f"{point} is in /etc/fstab but not mounted, so {path} would be on the wrong disk",
             f"on the host: `{late_mount_command(point, path)}`; then run kbpg apply-all",
         )
-    context = subject.context
-    if context is None or not subject.inventory.is_db(subject.host.name):
-        return None
-    if target := subject.facts.get_or_none(link_target_fact(context), subject.host.name):
+    if context and (target := subject.facts.get_or_none(link_target_fact(context), name)):
         return PreflightProblem(
             missing_link_target(context, target).reason,
             f"{LOST_VOLUME_ADVICE}, and run on the host: `{create_link_target_command(target)}`",
         )
     return None
+
+
+def _running_beneath_volume(host: str, point: str) -> PreflightProblem:
+    new_point = "/mnt/kbpg" + re.sub(r"[^A-Za-z0-9]", "-", point)
+    return PreflightProblem(
+        f"{point} is in /etc/fstab but not mounted, and PostgreSQL is running on the directory beneath it",
+        "do not mount it there or reboot, which would hide the live data; on the host, give it another mount point: "
+        f"`{change_mount_point_command(point, new_point)}`; then run `kbpg move-data --to {new_point} --host {host}`",
+    )
 
 
 def format_rounded_size(size: int) -> str:

@@ -13,7 +13,7 @@ from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact
 from kbpg.services.data_directory import cluster_record_fact, data_directory_fact
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.machine import ClockFact, DiskFact, HardwareFact, SystemFact
-from kbpg.services.missing_data import data_volumes_fact, link_target_fact
+from kbpg.services.missing_data import volume_facts
 from kbpg.services.volumes import MissingVolumesFact
 from kbpg.steps.resources.adoption import AdoptionCheck
 from kbpg.steps.resources.files import DirectoryFact
@@ -101,8 +101,6 @@ class Preflight(Requirement):
         own += [DiskFact(path) for path in self._needs.directories]
         own += [DirectoryFact(path) for path in self._needs.mounts]
         own += [RulesFact(), FirewallNameFact(), MissingVolumesFact(self._needs.paths)]
-        if inventory.is_db(place):
-            own.append(link_target_fact(context))
         yield from ((place, fact) for fact in own)
         for host in inventory.hosts:
             yield host.name, SystemFact()
@@ -113,7 +111,7 @@ class Preflight(Requirement):
             if self._host.role == "db":
                 yield host.name, data_directory_fact(inventory)
                 yield host.name, patroni_node_fact(inventory)
-                yield host.name, data_volumes_fact(context)
+                yield from ((host.name, fact) for fact in volume_facts(context))
                 yield host.name, DB_CONTAINERS
                 if self._adopting:
                     yield from (
