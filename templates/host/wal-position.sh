@@ -5,7 +5,8 @@
 # and may be far beyond its last restartpoint. Only the newest timeline's segments count. The segment that contains
 # the timeline switch repeats the earlier records, so reading can start there.
 set -u
-control=$(pg_controldata /data/pgdata) || exit 3
+control=$(pg_controldata /data/pgdata 2>&1) || { echo "$control" >&2; exit 3; }
+case $control in *"CRC checksum"*) echo "pg_control has a wrong checksum" >&2; exit 3 ;; esac
 printf '%s\n' "$control"
 redo=$(printf '%s\n' "$control" | sed -n 's/.*REDO WAL file: *//p' | cut -c9-)
 cd /data/pgdata/pg_wal && files=$(ls) || exit 3

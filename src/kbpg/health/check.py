@@ -60,6 +60,7 @@ NO_SINGLE_PRIMARY = (
     "two-leaders",
 )
 """Findings that explain why clients cannot reach a primary."""
+NO_PRIMARY_REMEDY = "depends on the nodes' data; see docs/emergencies.md#no-primary"
 PRIMARY_BLOCKED = ("primary-stalled", "lock-queue", "connections-full")
 """Findings on the primary that, when critical, explain why queries through the proxies fail."""
 POOLED_LOGIN_FAULT = (

@@ -36,6 +36,7 @@ from kbpg.health.checks import (
     layout,
     memory,
     network,
+    no_primary,
     notify_queue,
     patroni,
     postgres,
@@ -79,6 +80,7 @@ def all_checks(capabilities: Capabilities) -> tuple[Check, ...]:
     added = capabilities.hooks(DiagnosisHooks)
     return (
         network.MTU_CHECK,
+        no_primary.CHECK,  # the way out of an outage comes before the repair of single hosts
         *hosts.HOST_CHECKS,
         *docker.DOCKER_CHECKS,
         *system.SYSTEM_CHECKS,

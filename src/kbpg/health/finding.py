@@ -29,7 +29,7 @@ class Action(StrEnum):
     START_CONTAINER = "start-container"
     """`container`: start it without changing its options."""
     APPLY_STEP = "apply-step"
-    """`step` (two digits): apply that step to the finding's host, or to all hosts for a cluster-wide finding."""
+    """`step` (two digits): apply it to the finding's host or, for a cluster-wide finding, to `hosts` or to all."""
     BUILD_HOST = "build-host"
     """Apply all of the host's steps to an empty host."""
     OWN_DATA = "own-data"

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 
 from kbpg.cluster.assessment.queries import PostgresFact
+from kbpg.cluster.outage.reader import replication_role_facts
 from kbpg.cluster.subtransactions import is_starting, overflowed_fact
 from kbpg.engine.context import Context
 from kbpg.engine.facts import UNEXPECTED_RESPONSE, Fact, Facts, FactsByHost, merge_facts
@@ -43,6 +44,7 @@ def follow_up_queries(context: Context, facts: Facts) -> FactsByHost:
         page_queries(context, facts),
         _skipped_collation_queries(context, facts),
         _adoption_queries(context, facts),
+        {} if on_primaries else _outage_queries(context, facts),
         _full_pool_queries(context, facts),
         _starting_replica_queries(context, facts, primaries=on_primaries),
         *(_replica_wal_queries(context, facts, name, on_primaries) for name in context.db_names),
@@ -66,6 +68,13 @@ def unlisted_index_queries(context: Context, facts: Facts, primary: str) -> list
         if name not in listed
     ]
     return [without_extra_logins(context, fact) for fact in queries]
+
+
+def _outage_queries(context: Context, facts: Facts) -> FactsByHost:
+    """Querying a PostgreSQL again that has not responded would only delay the report."""
+    postgres = PostgresFact(context.superuser_login())
+    responding = [name for name in context.db_names if facts.get_or_none(postgres, name)]
+    return dict.fromkeys(responding, replication_role_facts(context))
 
 
 def _full_pool_queries(context: Context, facts: Facts) -> FactsByHost:

@@ -105,7 +105,7 @@ def _apply_step(bench: RepairContext, repair: Repair) -> str:
     runtime = bench.runtime
     if number:
         require_saved_to_disk(runtime.context.pki, runtime.context.inventory.pki_path)
-    context = runtime.context.limited_to(_hosts_for_step(runtime, repair.host))
+    context = runtime.context.limited_to(_hosts_for_step(runtime, repair))
     run = Run(
         context,
         runtime.hosts,
@@ -133,10 +133,12 @@ def _install_host(bench: RepairContext, repair: Repair) -> str:
     return "; ".join(_apply_step(bench, replace(repair, parameters={"step": number})) for number in numbers)
 
 
-def _hosts_for_step(runtime: Runtime, host: str) -> frozenset[str]:
-    """Return the hosts to limit a step to: `host`, or all connected hosts. Empty means no limit."""
-    if host not in (CLUSTER, CONTROLLER):
-        return frozenset((host,))
+def _hosts_for_step(runtime: Runtime, repair: Repair) -> frozenset[str]:
+    """Return the hosts to limit a step to: the repair's, or all connected hosts. Empty means no limit."""
+    if hosts := repair.parameters.get("hosts"):
+        return frozenset(hosts.split(","))
+    if repair.host not in (CLUSTER, CONTROLLER):
+        return frozenset((repair.host,))
     everything = {each.name for each in runtime.context.inventory.hosts}
     return frozenset(runtime.hosts) if everything - set(runtime.hosts) else frozenset()
 

@@ -10,6 +10,9 @@ from typing import Any, TypeVar
 
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import Assessment, assess
+from kbpg.cluster.outage.reader import OutageReader
+from kbpg.cluster.outage.state import Outage
+from kbpg.cluster.outage.verdict import decide
 from kbpg.cluster.subtransactions import awaited_transactions
 from kbpg.common.errors import HostError
 from kbpg.common.local import format_kbpg_command
@@ -84,6 +87,15 @@ class Snapshot:
         assessment, missed = self._assessment
         self.facts.missed += missed
         return assessment
+
+    @cached_property
+    def outage(self) -> Outage:
+        return OutageReader(self.context, self.facts, frozenset(self.unreachable)).read()
+
+    @property
+    def way_out(self) -> str | None:
+        """The remedy that comes before all others; None if there is a primary."""
+        return None if self.primaries else decide(self.outage).advice(self.kbpg_command)
 
     # --- Hosts ---
 

@@ -11,6 +11,7 @@ from kbpg.common.errors import Refused
 from kbpg.common.wait import Poll
 from kbpg.engine.model import Runtime
 from kbpg.services.etcd import NO_SPACE_ALARM, QUOTA, EtcdClient, EtcdError, connect_as_root
+from kbpg.services.patroni import read_nodes
 
 MAX_SIZE = QUOTA * 4 // 5
 """Bytes. Closer to the quota, the alarm would soon return."""
@@ -24,15 +25,19 @@ def reclaim_space(runtime: Runtime) -> str:
     """Return a description of what was done. Raises `Refused`, and `NotKnown` if a request fails."""
     context = runtime.context
     seen = read_consensus(runtime)
-    if missing := [name for name in context.topology.voters if name not in seen.hosts_with_quorum]:
+    available = seen.hosts_with_quorum
+    missing = [name for name in context.topology.voters if name not in available]
+    # Without a spare member, defragmenting one interrupts the quorum, on which a primary depends
+    has_primary = any(node.is_primary for node in read_nodes(runtime, context.db_names).values())
+    if missing and (has_primary or not available):
         raise Refused(
             f"cannot defragment etcd: its member on {', '.join(missing)} is down or has no quorum",
-            hint="kbpg consensus status",
+            hint="bring that member back, or remove its host from the inventory and run kbpg apply-all",
         )
     with ExitStack() as stack:
         members = {
             name: stack.enter_context(connect_as_root(context, runtime.hosts[name], REQUEST_TIMEOUT))
-            for name in context.topology.voters
+            for name in available
         }
         shrink_and_disarm(members)
     return f"compacted and defragmented etcd, and cleared the alarm {NO_SPACE_ALARM}"

@@ -25,7 +25,7 @@ from kbpg.services.patroni import (
     NodeStatus,
     synchronous_node_count,
 )
-from kbpg.steps.resources.wal_position import most_advanced_host, read_wal_positions
+from kbpg.steps.resources.wal_position import most_advanced_host
 
 _KILL = (
     'pid=$(timeout 10 docker inspect -f "{{.State.Pid}}" "$1") && { [ "$pid" = 0 ] || kill -KILL "$pid"; }'
@@ -125,11 +125,12 @@ def await_successor(runtime: Runtime, plan: FencePlan) -> str:
         and _await_release(runtime, plan.primary, seconds)
         and not _lock_holders(_read_nodes(runtime)[1])
     ):
-        positions = {
-            name: found for name, found in read_wal_positions(runtime).items() if name in plan.replicas
-        }
-        best = most_advanced_host(positions) or plan.replicas[0]
-        fail_over(runtime, read_failover_state(runtime, best), accept_loss=bool(plan.loss))
+        outage = read_failover_state(runtime)
+        ranked = {name: position for name in plan.replicas if (position := outage.node(name).position)}
+        best = most_advanced_host(ranked) or plan.replicas[0]
+        # The plan has accounted for the nodes that cannot be read
+        accept_loss = bool(plan.loss) or not outage.nodes_ahead_of(outage.node(best))
+        fail_over(runtime, outage, best, accept_loss=accept_loss)
     problem = "no replica was promoted"
     for _ in runtime.poll(over=NodeProgress(runtime, plan.replicas, seconds).has_stalled):
         for name in (name for name, node in _read_nodes(runtime)[0].items() if node.is_primary):

@@ -9,6 +9,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from kbpg.cluster.consensus_members import read_consensus
+from kbpg.cluster.outage.reader import read_outage
+from kbpg.cluster.outage.refusals import why_not_rebuild
+from kbpg.cluster.outage.state import Outage
 from kbpg.common.errors import Refused
 from kbpg.common.local import format_kbpg_command
 from kbpg.common.parallel import parallel_map
@@ -16,16 +19,14 @@ from kbpg.engine.model import Runtime
 from kbpg.inventory.model import ConsensusName
 from kbpg.operations.consensus import store_operations
 from kbpg.operations.consensus_migration import Migration
-from kbpg.operations.raft import Rebuild, check_excluded_hosts_are_down, check_lost_hosts_are_excluded
+from kbpg.operations.raft import Rebuild
 from kbpg.services.consensus import consensus_store
 from kbpg.services.consensus_record import ConsensusRecord, with_store
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.installed_certificates import certificate_facts, empty_hosts
 from kbpg.services.layout import BRIDGE, PATRONI, PATRONI_STOP_TIMEOUT, RAFT_VOTER
-from kbpg.services.missing_data import describe_mount_commands
 from kbpg.services.saved_logs import remove_container_keeping_log
-from kbpg.steps.resources.first_primary import choose_first_primary, may_be_ahead_error
-from kbpg.steps.resources.wal_position import read_hosts_without_data, unknown_positions
+from kbpg.steps.resources.first_primary import choose_first_primary
 
 
 class MigrationRebuild:
@@ -54,23 +55,19 @@ class MigrationRebuild:
                 f"{refusal}: both stores have a quorum, and {seen.leaders[0]} is the primary",
                 hint=f"finish the migration with {format_kbpg_command(self.new.context.inventory.path, 'apply-all')}",
             )
-        if why := check_lost_hosts_are_excluded(seen) or check_excluded_hosts_are_down(seen):
-            raise Refused(f"{refusal}: {why}")
         if unstoppable := ", ".join(seen.hosts_with_unresponsive_docker):
             raise Refused(
                 f"{refusal}: Docker on {unstoppable} is not responding", hint="fix it, or power the host off"
             )
-        self._require_missing_data_given_up()
+        self._require_missing_data_given_up(seen.outage)
         store_operations(self.new).require_can_be_emptied()
         choose_first_primary(self.new, self._without)
 
-    def _require_missing_data_given_up(self) -> None:
+    def _require_missing_data_given_up(self, outage: Outage) -> None:
         """A host that looks empty is left out, but may only lack its volume. A running primary is stopped too."""
-        if missing := unknown_positions(read_hosts_without_data(self._runtime), self._given_up):
-            reasons = [f"{name}: {why}" for name, why in missing.items()]
-            raise may_be_ahead_error(
-                list(missing), [*reasons, *describe_mount_commands(missing)], self._given_up
-            )
+        nodes = read_outage(self._runtime).nodes
+        if refused := why_not_rebuild(replace(outage, nodes=nodes, primaries=()), self._given_up):
+            raise refused
 
     def run(self) -> str:
         """Return the primary. Raises `KbpgError`."""

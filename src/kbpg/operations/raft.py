@@ -9,13 +9,17 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, replace
+from functools import partial
 from typing import Any, TypeVar
 
 import yaml
 
 from kbpg.cluster.consensus_members import read_consensus
 from kbpg.cluster.node_progress import poll_while_advancing
+from kbpg.cluster.outage import refusals
+from kbpg.cluster.outage.reader import read_outage
+from kbpg.cluster.outage.state import Data, Outage
 from kbpg.cluster.patroni_change import ELECTION_TIMEOUT, await_stored_configuration, request_patroni_change
 from kbpg.cluster.replicas import ReplicaInspector, why_not_stop_patroni
 from kbpg.cluster.workflow import OpeningSession, UnfinishedWork
@@ -25,33 +29,31 @@ from kbpg.common.phases import Begins, Phase, RecordedProgress
 from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import POLL_INTERVAL, Runtime
+from kbpg.engine.model import ABSENT, POLL_INTERVAL, Change, Runtime
 from kbpg.engine.options import Options
-from kbpg.engine.transport.trust import OLD_SUFFIX
 from kbpg.operations.reinit import CLONE_STALL_TIMEOUT, patroni_stopped
 from kbpg.services.checkpointer import restart_patroni_container, stop_patroni_container
 from kbpg.services.consensus import Raft, member_addresses
 from kbpg.services.data_directory import Ownership, cluster_record_fact
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.files import directory_timestamp
-from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.layout import OWNER, PATRONI, host_paths
 from kbpg.services.membership import find_unlisted_hosts, membership_facts
-from kbpg.services.missing_data import MissingData
 from kbpg.services.node_package import REPLICA_GUARD, guard_of
-from kbpg.services.patroni import NodeFact, NodeStatus, read_nodes, streaming_replicas
+from kbpg.services.patroni import NodeFact, read_nodes, streaming_replicas
 from kbpg.services.quorum import Consensus
 from kbpg.services.raft import move_raft_directory_aside, rebuild_start_time
-from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import RAFT_REBUILD_STATE
-from kbpg.steps.node import SECRETS_FILE, render_patroni_config, render_patroni_secrets
+from kbpg.steps.node import (
+    SECRETS_FILE,
+    patroni_container_resources,
+    render_patroni_config,
+    render_patroni_secrets,
+)
 from kbpg.steps.resources.container import read_log_tail
 from kbpg.steps.resources.first_primary import allow_first_primary
 from kbpg.steps.resources.wal_position import (
     NodePosition,
-    WalPosition,
-    describe_unknown_positions,
-    most_advanced_host,
     read_hosts_without_data,
     read_wal_position,
 )
@@ -113,8 +115,6 @@ def _is_connected_member(seen: Consensus, host: str) -> bool:
 # --- Safety checks before a rebuild (pure functions) ---
 
 
-RECEIVER_TIMEOUT = "wal_receiver_timeout"
-"""The PostgreSQL setting, 60 s by default, for how long a replica takes to notice that its primary is gone."""
 UNKNOWN = "unknown"
 """The state of a container when Docker does not respond."""
 
@@ -124,28 +124,26 @@ class BeforeRebuild:
     """The state of the cluster before a rebuild.
 
     `started` is the id of an interrupted rebuild, or "". `states` has Patroni's container state by host: "missing"
-    if there is none, or `UNKNOWN`. `recorded` has the system identifiers from the ownership records. `lost` are
-    the unreachable db hosts, and `without` those that the user excluded. `has_up` has, by responding proxy, the db
-    hosts that HAProxy reports as up. `streams_from` has each streaming node's upstream, or "" if that is unknown.
-    `failsafe`: the primary runs in failsafe mode, so it does not show that there is a quorum.
+    if there is none, or `UNKNOWN`. `recorded` has the system identifiers from the ownership records. `without` are
+    the hosts that the user excluded. `failsafe`: the primary runs in failsafe mode, so it does not show that there is
+    a quorum.
     """
 
+    outage: Outage
     consensus: Consensus
-    leaders: tuple[str, ...]
-    positions: Mapping[str, NodePosition]
     states: Mapping[str, str]
     recorded: Mapping[str, str]
     started: str = ""
-    lost: tuple[str, ...] = ()
     without: tuple[str, ...] = ()
-    has_up: Mapping[str, frozenset[str]] = field(default_factory=dict)
-    streams_from: Mapping[str, str] = field(default_factory=dict)
     failsafe: bool = False
+    leaders: tuple[str, ...] = ()
+    """Those whose Patroni reports them as the primary. Any other primary is stopped like a replica."""
 
     @property
     def seed_host(self) -> str | None:
         """Return the node to start from."""
-        return most_advanced_host(self.positions)
+        node = self.outage.most_advanced_voter
+        return node.name if node else None
 
     @property
     def only_joins_remain(self) -> bool:
@@ -166,62 +164,47 @@ class BeforeRebuild:
     @property
     def excluded_and_unstoppable(self) -> tuple[str, ...]:
         """Return the excluded hosts on which kbpg cannot stop anything."""
-        return tuple(n for n in self.without if n in self.lost or n in self.excluded_without_container)
+        return tuple(n for n in self.without if self.states.get(n, UNKNOWN) == UNKNOWN)
 
     @property
     def excluded_with_unknown_position(self) -> tuple[str, ...]:
-        """Return the connected, excluded nodes whose position is unknown. They stay stopped."""
+        """They stay stopped."""
         return tuple(
-            n
-            for n, found in self.positions.items()
-            if n in self.without and not isinstance(found, WalPosition)
+            node.name for node in self.outage.nodes if node.name in self.without and not node.position
         )
-
-    @property
-    def missing_data(self) -> dict[str, MissingData]:
-        return {name: found for name, found in self.positions.items() if isinstance(found, MissingData)}
 
     @property
     def excluded_without_files(self) -> tuple[str, ...]:
         """Return the excluded hosts that lack kbpg's own files too. Nothing is written there."""
-        return tuple(n for n in self.missing_data if n in self.without and not self.recorded.get(n))
+        empty = [node.name for node in self.outage.nodes if node.data in (Data.EMPTY, Data.UNMOUNTED)]
+        return tuple(name for name in empty if name in self.without and not self.recorded.get(name))
 
 
-def why_not_rebuild(seen: BeforeRebuild) -> str | None:
-    if seen.consensus.hosts_with_quorum_and_leader and not seen.started:
-        members = ", ".join(seen.consensus.hosts_with_quorum_and_leader)
-        return f"Raft has a quorum on {members}: there is nothing to rebuild"
+def why_not_rebuild(seen: BeforeRebuild) -> Refused | None:
+    """The rebuild stops the primary too, so every node's data counts."""
+    outage = seen.outage
+    if not seen.started and (refused := refusals.why_store_needs_no_rebuild(outage)):
+        return refused
+    if why := _check_primaries(seen) or _check_nodes_can_be_stopped(seen) or _check_system_identifiers(seen):
+        return Refused(f"cannot rebuild Raft: {why}")
+    if seen.only_joins_remain:
+        return refusals.why_not_rebuild(replace(outage, unseen_primary=None), seen.without)
+    outage = replace(outage, primaries=())
+    stopped = [node.name for node in outage.nodes if node.can_be_started and node.name not in seen.without]
+    if stopped and outage.needs_start_for_quorum and not seen.started:
+        message = f"cannot rebuild Raft: the {PATRONI} container is not running on {', '.join(stopped)}"
+        return refusals.refusal(outage, message)
+    if seen.seed_host is None:
+        return refusals.refusal(outage, "cannot rebuild Raft: no node has readable data")
+    return refusals.why_not_rebuild(outage, seen.without)
+
+
+def _check_primaries(seen: BeforeRebuild) -> str | None:
     if seen.leaders and not (seen.started or seen.failsafe):
         return f"{', '.join(seen.leaders)} is running as the primary"
     if len(seen.leaders) > 1:
         return (
             f"{' and '.join(seen.leaders)} are both primaries; stop the {PATRONI} container on the wrong one"
-        )
-    if (
-        why := check_lost_hosts_are_excluded(seen)
-        or _check_nodes_can_be_stopped(seen)
-        or (None if seen.only_joins_remain else check_excluded_hosts_are_down(seen))
-        or (None if seen.only_joins_remain else describe_unknown_positions(seen.missing_data, seen.without))
-    ):
-        return why
-    cannot_start = {*seen.excluded_without_container, *seen.missing_data}
-    stopped = [
-        name
-        for name, state in seen.states.items()
-        if state in ("exited", "created", "missing", "paused") and name not in cannot_start
-    ]
-    if stopped and not seen.started:
-        return f"the {PATRONI} container is not running on {', '.join(stopped)}: start it first, which may be enough"
-    return _check_system_identifiers(seen) or (
-        None if seen.only_joins_remain else describe_unknown_positions(seen.positions, seen.without)
-    )
-
-
-def check_lost_hosts_are_excluded(seen: BeforeRebuild) -> str | None:
-    if missing := [name for name in seen.lost if name not in seen.without]:
-        return (
-            f"{', '.join(missing)} is unreachable, and its data may be the most advanced; bring it back or, if it "
-            "is permanently lost and powered off, proceed with --without " + " --without ".join(missing)
         )
     return None
 
@@ -246,33 +229,8 @@ def _check_nodes_can_be_stopped(seen: BeforeRebuild) -> str | None:
     return None
 
 
-def check_excluded_hosts_are_down(seen: BeforeRebuild) -> str | None:
-    """Return a message if the proxies or replicas show that a host that cannot be stopped is alive, or None.
-
-    It may be the primary, with a quorum among nodes that kbpg cannot reach. A rebuild would then cause split brain.
-    """
-    for name in seen.excluded_and_unstoppable:
-        if proxies := [proxy for proxy, up in seen.has_up.items() if name in up]:
-            return (
-                f"HAProxy on {' and '.join(proxies)} reports {name} as up, so it is running and may be the primary, "
-                "although kbpg cannot reach it; restore the connection to it, or power the host off"
-            )
-    stopped = [name for name in seen.states if name not in seen.excluded_without_container]
-    followers = [name for name, sender in seen.streams_from.items() if sender not in stopped]
-    if seen.excluded_and_unstoppable and followers:
-        return (
-            f"{', '.join(followers)} is streaming from a primary that kbpg cannot reach; restore the connection to "
-            f"it, or power its host off, after which streaming stops within a minute ({RECEIVER_TIMEOUT})"
-        )
-    return None
-
-
 def _check_system_identifiers(seen: BeforeRebuild) -> str | None:
-    found = {name: p.identifier for name, p in seen.positions.items() if isinstance(p, WalPosition)}
-    if not found:
-        return "could not read the data of any node: " + "; ".join(
-            f"{n}: {p}" for n, p in seen.positions.items()
-        )
+    found = {node.name: node.position.identifier for node in seen.outage.voters if node.position}
     every = {*found.values(), *(identifier for identifier in seen.recorded.values() if identifier)}
     if len(every) > 1:
         return (
@@ -288,8 +246,6 @@ PROMOTION_TIMEOUT = 120.0
 """Seconds without progress until the first node has failed to become the primary. It replays its WAL first."""
 AUTO_JOIN_SECONDS = 5.0
 """Seconds for a partner to join by itself before it is added explicitly."""
-
-_SENDER = "select coalesce(sender_host, '') from pg_stat_wal_receiver where status = 'streaming'"
 
 Result = TypeVar("Result")
 
@@ -353,8 +309,6 @@ class Rebuild:
         self._secrets = f"{paths.patroni_dir}/{SECRETS_FILE}"
         self._record = cluster_record_fact(runtime.context.inventory)
         self._node = NodeFact(runtime.context.inventory.ports.patroni)
-        self._haproxy = HaproxyFact(runtime.context.inventory.ports.stats)
-        self._sender = RowsFact(runtime.context.superuser_login(), "WAL sender host", _SENDER, live=True)
 
     # --- Inspection ---
 
@@ -375,23 +329,12 @@ class Rebuild:
             record, left = facts.get_or_none(self._record, name), facts.get_or_none(note, name)
             recorded[name] = Ownership.from_record(record.text if record else None).system_identifier
             started = started or rebuild_start_time(left)
-        lost = tuple(name for name in self._voters if name not in runtime.hosts)
-        lost += self._former_voters()
-        nodes = read_nodes(self.runtime, self.names)
+        outage = read_outage(runtime, self._read_wal_positions(states))
+        outage = replace(outage, lost_members=(*outage.lost_members, *self._former_voters()))
+        nodes = read_nodes(runtime, self.names)
         leaders = tuple(name for name, node in nodes.items() if node.is_primary)
-        return BeforeRebuild(
-            consensus,
-            leaders,
-            self._read_wal_positions(states),
-            states,
-            recorded,
-            started,
-            lost,
-            self._without,
-            self._read_hosts_up_in_haproxy(),
-            self._read_upstream_hosts(nodes),
-            any(nodes[name].failsafe for name in leaders),
-        )
+        failsafe = any(nodes[name].failsafe for name in leaders)
+        return BeforeRebuild(outage, consensus, states, recorded, started, self._without, failsafe, leaders)
 
     def _former_voters(self) -> tuple[str, ...]:
         """Return the unreachable hosts whose vote the inventory takes away. Raises `Refused` for any other.
@@ -418,30 +361,6 @@ class Rebuild:
                 hint="give the hosts their former roles, or see docs/replicas.md#every-voter-is-lost",
             )
         return tuple(host.name for host in down)
-
-    def _read_hosts_up_in_haproxy(self) -> dict[str, frozenset[str]]:
-        """Return, by responding proxy, the db hosts that HAProxy reports as up for writes or reads."""
-        proxies = [name for name in self._context.proxy_names if name in self.runtime.hosts]
-        facts = self.runtime.refresh_facts(dict.fromkeys(proxies, (self._haproxy,)))
-        statuses = {name: facts.get_or_none(self._haproxy, name) for name in proxies}
-        return {
-            name: frozenset(server.name.removesuffix(OLD_SUFFIX) for server in servers if server.is_up)
-            for name, servers in statuses.items()
-            if servers is not None
-        }
-
-    def _read_upstream_hosts(self, nodes: Mapping[str, NodeStatus]) -> dict[str, str]:
-        """Return each connected node's upstream according to PostgreSQL, with Patroni as a fallback."""
-        facts = self.runtime.refresh_facts(dict.fromkeys(self.names, (self._sender,)))
-        names = {str(host.address): host.name for host in self._context.inventory.db}
-        found = {}
-        for name in self.names:
-            rows = facts.get_or_none(self._sender, name)
-            if rows:
-                found[name] = names.get(str(rows[0][0]), "")
-            elif rows is None and name in nodes and nodes[name].receiving:
-                found[name] = ""
-        return found
 
     def _read_wal_positions(self, states: Mapping[str, str]) -> dict[str, NodePosition]:
         """Return each node's WAL position, or why it is unknown. Reading it needs Docker."""
@@ -470,11 +389,7 @@ class Rebuild:
         for name in set(self.names).intersection(before.excluded_without_files):
             stop_patroni_container(self.runtime, name)
             self.names.remove(name)
-        self._siblings = [
-            name
-            for name in self._siblings
-            if patroni_container_state(self.runtime.read(DB_CONTAINERS, name)) != "missing"
-        ]
+        self._siblings = [name for name in self._siblings if self._has_container(name)]
         started = before.started if before.only_joins_remain else directory_timestamp()
         progress = RecordedProgress(RebuildState(started), self._save, self.runtime.report)
         if before.only_joins_remain:
@@ -517,13 +432,16 @@ class Rebuild:
         runtime = self.runtime
         progress.record()
         progress.begin(RaftRebuildPhase.STOP_NODES, hosts=", ".join(self.names))
-        self._run_on_each_host(lambda name: stop_patroni_container(runtime, name))
+        parallel_map(partial(stop_patroni_container, runtime), [*filter(self._has_container, self.names)])
         positions = self._read_wal_positions({})
-        chosen = most_advanced_host(positions)
-        if chosen is None or describe_unknown_positions(positions, self._without):
-            raise self._abort_rebuild(positions, before)
-        for name, position in positions.items():
-            runtime.report(f"{name}: {position}{', the most advanced' if name == chosen else ''}")
+        outage = replace(read_outage(runtime, positions), primaries=(), unseen_primary=None)
+        most_advanced = outage.most_advanced_voter
+        refused = refusals.why_not_rebuild(outage, self._without)
+        if refused or most_advanced is None:
+            raise self._abort_rebuild(refused or Refused("no node has readable data"), before)
+        chosen = most_advanced.name
+        for node in outage.voters:
+            runtime.report(f"{node}{', the most advanced' if node is most_advanced else ''}")
         progress.begin(RaftRebuildPhase.MOVE_ASIDE)
         for name in self._siblings:
             stop_patroni_container(runtime, name)
@@ -536,7 +454,7 @@ class Rebuild:
             chosen, config_without_partners(render_full_patroni_config(self._context, chosen))
         )
         allow_first_primary(self._context, runtime.hosts[chosen])
-        runtime.hosts[chosen].run(["docker", "start", PATRONI])
+        self._start_node(chosen)
         progress.begin(RaftRebuildPhase.AWAIT_PRIMARY)
         self._await_condition(
             chosen,
@@ -547,21 +465,32 @@ class Rebuild:
         )
         return chosen
 
-    def _abort_rebuild(self, positions: dict[str, NodePosition], before: BeforeRebuild) -> Refused:
+    def _has_container(self, name: str) -> bool:
+        return patroni_container_state(self.runtime.read(DB_CONTAINERS, name)) != "missing"
+
+    def _start_node(self, name: str) -> None:
+        if self._has_container(name):
+            self.runtime.hosts[name].run(["docker", "start", PATRONI])
+        else:
+            container = patroni_container_resources(self._context, self._context.inventory.host(name))[
+                0
+            ].resource
+            container.fix(self.runtime.for_place(name), Change(ABSENT, {}))
+
+    def _abort_rebuild(self, error: Refused, before: BeforeRebuild) -> Refused:
         """Restart what was running, remove the state file unless an earlier run wrote it, and return the error."""
         again = [name for name in self.names if before.states.get(name) in ("running", "restarting")]
-        left = [f"{name}: {position}" for name, position in positions.items()]
+        left = [*error.detail]
         for name in self.names:
             try:
                 if name in again:
                     self.runtime.hosts[name].run(["docker", "start", PATRONI])
                 if not before.started:
                     RAFT_REBUILD_STATE.remove(self._context, self.runtime.hosts[name])
-            except HostError as error:
-                left.append(f"could not return {name} to its previous state: {error.reason}")
+            except HostError as problem:
+                left.append(f"could not return {name} to its previous state: {problem.reason}")
         left.append(f"no Raft directory was moved; started again: {', '.join(again) or 'none'}")
-        why = describe_unknown_positions(positions, self._without) or "could not read the data of any node"
-        return Refused(f"cannot rebuild Raft: {why}", detail=left)
+        return Refused(error.message, detail=left, hint=error.hint)
 
     def _write_patroni_config(self, name: str, text: str) -> None:
         context = self._context
@@ -591,11 +520,9 @@ class Rebuild:
         state = patroni_container_state(runtime.read(DB_CONTAINERS, name))
         if state == UNKNOWN:
             raise HostError(name, "Docker is not responding", hint="run the same command again to resume")
-        if state == "missing":
-            raise HostError(name, f"there is no container {PATRONI}", hint="kbpg step 02 creates it")
         if state != "running":
             move_raft_directory_aside(runtime.hosts[name], self._raft, progress.state.id)
-            runtime.hosts[name].run(["docker", "start", PATRONI])
+            self._start_node(name)
         progress.begin(RaftRebuildPhase.JOIN, host=name, primary=leader)
         asked = time.monotonic() + AUTO_JOIN_SECONDS
         self._await_condition(

@@ -85,7 +85,7 @@ def raise_limits_step(limits: Mapping[str, int]) -> Step:
         config = RaisedLimits(context, limits)
         names = context.db_names
         return (
-            Stage(StageId.NOT_PAUSED, on_each(names, NotPaused(context)), requirement=True),
+            Stage("not paused", on_each(names, NotPaused(context)), requirement=True),
             Stage(StageId.CONFIGURATION, (Placed(CLUSTER, config),)),
             Stage(
                 StageId.RESTARTS,

@@ -10,24 +10,23 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from kbpg import steps
+from kbpg.cluster.outage.refusals import why_not_rebuild, why_store_needs_no_rebuild
 from kbpg.cluster.patroni_change import await_stored_configuration
-from kbpg.common.errors import NotConverged, Refused
+from kbpg.common.errors import NotConverged
 from kbpg.common.phases import Progress
 from kbpg.engine.model import Runtime
 from kbpg.engine.run import Run
 from kbpg.operations.failover import await_promotion
 from kbpg.operations.raft import (
     Rebuild,
-    check_excluded_hosts_are_down,
-    check_lost_hosts_are_excluded,
     patroni_container_state,
 )
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.installed_certificates import certificate_facts, empty_hosts
 from kbpg.services.state_file import RAFT_REBUILD_STATE
+from kbpg.services.store_loss import StoreInspector
 from kbpg.steps import consensus
 from kbpg.steps.resources.first_primary import (
-    StoreInspector,
     StoreRebuildPhase,
     choose_first_primary,
     prepare_empty_store,
@@ -51,12 +50,9 @@ def has_lost_only_keys(runtime: Runtime) -> bool:
 
 def plan_rebuild(runtime: Runtime, without: tuple[str, ...], *, reset: bool) -> RebuildPlan:
     """Raises `Refused` if the store must not be rebuilt."""
-    seen = Rebuild(runtime, without).read_state()
-    refusal = f"cannot rebuild {seen.consensus.title}"
-    if reset and seen.consensus.hosts_with_quorum:
-        raise Refused(f"{refusal}: it has a quorum", hint="kbpg apply-all replaces single members")
-    if why := check_lost_hosts_are_excluded(seen) or check_excluded_hosts_are_down(seen):
-        raise Refused(f"{refusal}: {why}")
+    outage = Rebuild(runtime, without).read_state().outage
+    if refused := why_store_needs_no_rebuild(outage) or why_not_rebuild(outage, without):
+        raise refused
     return RebuildPlan(choose_first_primary(runtime, without), reset)
 
 

@@ -12,7 +12,6 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
 
-from kbpg.common.errors import Refused
 from kbpg.common.parallel import run_in_background
 from kbpg.common.secret import Secret
 from kbpg.credentials.model import ETCD_PASSWORD
@@ -153,13 +152,6 @@ class ExternalConsensus(Consensus):
         if not self.is_healthy:
             return "degraded: not every db host can use every endpoint"
         return "all db hosts can use all endpoints"
-
-    def failover_refusal(self, node_errors: list[str]) -> Refused:
-        return Refused(
-            "cannot fail over: no db host can use the external etcd, so no node can take the leader lock",
-            detail=self.connectivity_problems,
-            hint="once etcd works again, a primary is elected automatically",
-        )
 
     def why_not_remove(self, address: str) -> str:
         return NOT_MANAGED

@@ -78,11 +78,13 @@ def find_missing_data(context: Context, facts: Facts) -> dict[str, MissingData]:
 
 
 def find_unmounted_volume(context: Context, facts: Facts, host: str) -> MissingData | None:
-    """A node that is running on the directory beneath the volume lacks nothing: mounting would hide its data."""
+    """Mounting it would hide the data of a node that runs beneath it, but the volume may still have newer data."""
     points = facts.get_or_none(data_volumes_fact(context), host)
-    if not points or facts.get_or_none(data_in_use_fact(context), host):
+    if not points:
         return None
     (point,) = points.values()
+    if facts.get_or_none(data_in_use_fact(context), host):
+        return MissingData(describe_data_beneath_volume(point))
     return unmounted_volume(context, host, point)
 
 
@@ -124,6 +126,10 @@ def require_volumes_mounted(runtime: Runtime, names: Sequence[str], action: str,
 def unmounted_volume(context: Context, host: str, point: str) -> MissingData:
     command = late_mount_command(point, host_paths(context).data_mount)
     return MissingData(f"{point} is in /etc/fstab but not mounted", context.ssh_command(host, command))
+
+
+def describe_data_beneath_volume(point: str) -> str:
+    return f"{point} is in /etc/fstab but not mounted, and PostgreSQL is running on the directory beneath it"
 
 
 def missing_link_target(context: Context, target: str) -> MissingData:

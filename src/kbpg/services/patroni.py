@@ -173,6 +173,14 @@ class ProbeReport:
 
 
 @dataclass(frozen=True)
+class SyncKey:
+    """Patroni's /sync key. `members` are the former primary and its synchronous standbys."""
+
+    members: frozenset[str]
+    quorum: int
+
+
+@dataclass(frozen=True)
 class NodeStatus:
     """A node's own status (`GET /patroni`). It does not include the lag; only the primary has `replicas`.
 
@@ -197,6 +205,9 @@ class NodeStatus:
     received_lsn: int = 0
     current_lsn: int = 0
     """What a primary has written, or a replica has replayed."""
+    sees_leader_lock: bool = False
+    sync: SyncKey | None = None
+    """Reported only while no node holds the leader lock."""
 
     @property
     def is_replaying_backlog(self) -> bool:
@@ -241,6 +252,7 @@ class NodeFact(RestFact[NodeStatus]):
         if not isinstance(body, dict) or "state" not in body:
             raise NotKnown(f"Patroni returned HTTP {status} without a node status")
         wal = body.get("xlog", {})
+        sync = body.get("kbpg", {}).get("sync")
         return NodeStatus(
             state=str(body["state"]),
             role=str(body.get("role", "unknown")),
@@ -258,6 +270,8 @@ class NodeFact(RestFact[NodeStatus]):
             replay_paused=bool(wal.get("paused")),
             received_lsn=int(wal.get("received_location") or 0),
             current_lsn=int(wal.get("location") or wal.get("replayed_location") or 0),
+            sees_leader_lock=not body.get("cluster_unlocked"),
+            sync=SyncKey(frozenset(map(str, sync["members"])), int(sync["quorum"])) if sync else None,
             progress=ProbeReport(
                 **{k: v for k, v in body.get("kbpg", {}).items() if k in ProbeReport.__annotations__}
             ),

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
-from kbpg.common.errors import Refused
 from kbpg.engine.facts import CallFact
 from kbpg.inventory.consensus import STORE_PROFILES
 
@@ -278,15 +277,6 @@ class Consensus:
         parts += [f"{name} does not store the log: {why}" for name, why in self.log_failures.items()]
         parts += [f"{self.title} has raised the alarm {', '.join(self.alarms)}"] if self.alarms else []
         return f"degraded: {'; '.join(parts) or 'the members disagree about the member list'}"
-
-    def failover_refusal(self, node_errors: list[str]) -> Refused:
-        """Return the error for a failover without a quorum."""
-        return Refused(
-            f"cannot fail over: {self.title} has no quorum, so no node can take the leader lock",
-            detail=node_errors,
-            hint="bring a second db host back, and a primary is elected automatically; "
-            "if those hosts are permanently lost, power them off and run kbpg consensus rebuild",
-        )
 
     def why_not_remove(self, address: str) -> str | None:
         """Return why `address` must not be removed, or None.

@@ -14,6 +14,7 @@ from datetime import datetime
 from functools import partial
 
 from kbpg.cluster.node_progress import poll_while_advancing
+from kbpg.cluster.outage.reader import describe_missing_primary
 from kbpg.cluster.patroni_change import PatroniUnauthorized, request_patroni_change
 from kbpg.cluster.replica_drain import draining_replica
 from kbpg.cluster.restart import restart_primary_in_place
@@ -220,7 +221,7 @@ def cluster_healthy_probe(context: Context) -> Probe:
             found = runtime.facts.get_or_none(node, name)
             shown = f"{found.role}, {found.state}" if found else "Patroni is not responding"
             lines += [f"{name}: {shown}", *(f"  {line}" for line in read_log_tail(runtime, PATRONI, name))]
-        return lines
+        return [*lines, *describe_missing_primary(runtime)]
 
     title = f"1 leader, {len(names) - 1} streaming"
     desired: State = {"primaries": 1, "streaming": len(names) - 1}

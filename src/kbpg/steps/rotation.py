@@ -16,6 +16,7 @@ from kbpg.steps import CORE_STEPS, all_steps, s02_patroni, s04_pgbouncer, s05_pg
 from kbpg.steps.node import CertificateFile, patroni_file_resources
 from kbpg.steps.resources.container import LoadedConfiguration
 from kbpg.steps.resources.files import File
+from kbpg.steps.resources.patroni import not_paused_stage
 from kbpg.steps.resources.probe import Probe
 from kbpg.steps.selection import StageId, select_stages
 
@@ -23,7 +24,6 @@ REPLAY_DEADLINE = 10.0
 """Seconds for the replicas to replay a new verifier while clients are paused: half the limit of the pause. A
 streaming replica takes milliseconds."""
 REQUIREMENT_STAGES = (
-    StageId.NOT_PAUSED,
     StageId.NO_REBUILD_LEFT,
     StageId.REPLICAS,
     StageId.RAFT_PASSWORD,
@@ -46,6 +46,7 @@ def db_host_password_stages(
         for file in patroni_file_resources(context, host)
     )
     return [
+        not_paused_stage(context),
         *select_stages(every, (*REQUIREMENT_STAGES, *role_stages)),
         *select_stages(every, (), (StageId.ETCD_USER,)),
         Stage("files", files),

@@ -53,12 +53,13 @@ from kbpg.steps.resources.new_servers import HaproxyNewServers
 from kbpg.steps.resources.parameter_recovery import StartupParameters
 from kbpg.steps.resources.patroni import (
     DynamicConfig,
-    NotPaused,
+    NotPausedIfResumable,
     NoUnfinishedRaftRebuild,
     PendingRestart,
     SameRaftPassword,
     TimersSupported,
     desired_configuration,
+    not_paused_stage,
     sizing_facts,
 )
 from kbpg.steps.resources.roles import RewindPrivileges, SuperuserAccess
@@ -69,7 +70,6 @@ from kbpg.steps.s03_haproxy import reload_haproxy_config
 from kbpg.steps.selection import StageId, select_stages
 
 SETTINGS_STAGES = (
-    StageId.NOT_PAUSED,
     StageId.POOLS,
     StageId.CONFIGURATION,
     StageId.CLUSTER_HEALTHY,
@@ -98,7 +98,7 @@ def stages(
     # The repository host needs the image in step 07, and it is cheaper to transfer it now
     keepers = [host.name] if (host := context.inventory.repository_host) and host.name not in names else []
     return (
-        Stage(StageId.NOT_PAUSED, on_each(names, NotPaused(context)), requirement=True),
+        Stage("not paused", on_each(names, NotPausedIfResumable(context)), requirement=True),
         Stage(StageId.NO_REBUILD_LEFT, on_each(names, NoUnfinishedRaftRebuild(context)), requirement=True),
         Stage(StageId.REPLICAS, on_each(names, NotBlockedByPreRestoreData(context)), requirement=True),
         Stage(StageId.RAFT_PASSWORD, on_each(names, SameRaftPassword(context)), requirement=True),
@@ -262,7 +262,7 @@ def _replication_roles(context: Context) -> list[Role]:
 
 def settings_stages(context: Context) -> Sequence[Stage]:
     """Return the stages for an existing cluster. Its images are not rebuilt, so they must support the timers."""
-    needed = select_stages(stages(context), SETTINGS_STAGES)
+    needed = [not_paused_stage(context), *select_stages(stages(context), SETTINGS_STAGES)]
     if not timer_patches(context.inventory, context.inventory.timers):
         return needed
     taken = on_each(context.db_names, TimersSupported(context))

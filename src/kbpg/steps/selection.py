@@ -11,7 +11,6 @@ from kbpg.engine.model import Stage
 class StageId(StrEnum):
     """Identifies a stage within its step, in place of a plain title. The value is only displayed."""
 
-    NOT_PAUSED = "not paused"
     NO_REBUILD_LEFT = "no unfinished Raft rebuild"
     NO_INTERRUPTED_RESTORE = "no interrupted restore"
     REPLICAS = "replicas"

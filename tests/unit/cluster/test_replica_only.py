@@ -3,17 +3,17 @@
 from dataclasses import replace
 
 import pytest
+from tests.fakes.outage_hosts import OutageHosts
 from tests.unit.inventory.test_node_roles import DELAYED, REPLICA, THREE, VOTER, context_of, inventory
 
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.queries import AssessmentQueries, PostgresStatus, ReplicationConnection
 from kbpg.cluster.assessment.verdict import assess
+from kbpg.cluster.outage.state import WalPosition
 from kbpg.common.errors import Refused
 from kbpg.engine.facts import Facts, FactStore, LoginRejected
-from kbpg.operations.failover import FailoverState
 from kbpg.services.patroni import NodeFact, NodeStatus, ProbeReport, StreamingReplica
 from kbpg.services.quorum import ConsensusMember
-from kbpg.steps.resources.wal_position import WalPosition
 
 NODE = NodeStatus("running", "replica", 2, "4.1.5", "7", False, False, True, ())
 
@@ -98,8 +98,10 @@ def test_a_restart_is_not_pending_for_a_limit_that_it_cannot_lower_yet(delay, na
 
 
 def test_a_failover_reports_its_wal_as_lost_but_never_suggests_it():
-    positions = {"h2": WalPosition(1, 10), "h3": WalPosition(1, 20), "h4": WalPosition(1, 30)}
-    seen = FailoverState("h2", None, dict.fromkeys(positions, NODE), (), positions, ("h4",))
-    assert (list(seen.nodes_ahead_of_candidate), seen.best_candidate) == (["h3", "h4"], "h3")
+    cluster = OutageHosts(context_of(inventory(*THREE, REPLICA)))
+    cluster.set_positions({f"h{number}": WalPosition(1, 10 * number, "7") for number in range(1, 5)})
+    outage = cluster.read()
+    assert [node.name for node in outage.nodes_ahead_of(outage.node("h2"))] == ["h3", "h4"]
+    assert outage.best_candidate.name == "h3"
     with pytest.raises(Refused, match="never becomes the primary"):
         inventory(*THREE, REPLICA).topology.require_promotable("h4")

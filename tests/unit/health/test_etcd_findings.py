@@ -16,7 +16,6 @@ from kbpg.health.checks import etcd, raft
 from kbpg.health.diagnose import run_checks
 from kbpg.health.finding import Action
 from kbpg.health.snapshot import Snapshot
-from kbpg.operations.etcd_space import reclaim_space
 from kbpg.services.consensus import member_addresses, member_status_fact
 from kbpg.services.quorum import ConsensusMember
 
@@ -97,11 +96,6 @@ def test_an_alarm_forbids_the_restart_of_a_node(alarms):
     facts = facts_of({SECOND: member(SECOND, alarms=alarms)}, CONTEXT)
     blockers = Snapshot(CONTEXT, facts, [], taken=NOW.timestamp()).health.restart_blockers(SECOND)
     assert any("has raised the alarm" in each.title for each in blockers) == bool(alarms)
-
-
-def test_no_member_is_defragmented_while_another_is_down():
-    with pytest.raises(Refused, match=f"its member on {THIRD} is down"):
-        reclaim_space(runtime_with({THIRD: DOWN}))
 
 
 def test_a_due_migration_is_reported():

@@ -111,7 +111,7 @@ def test_powered_off_host_explains_the_findings_about_its_services(host: str) ->
     scenario.off(host)
     ids = [i for _, i in shown(scenario)]
     # Until another node is elected, a leader that is off leaves the cluster without one
-    assert ids == ["host-unreachable", "no-leader"] if host == "db-1" else ids == ["host-unreachable"]
+    assert ids == ["no-leader", "host-unreachable"] if host == "db-1" else ids == ["host-unreachable"]
 
 
 def test_two_db_hosts_off_are_two_findings() -> None:
@@ -617,13 +617,14 @@ def test_two_corrupt_raft_logs_need_a_rebuild() -> None:
     ]
 
 
-def test_corrupt_raft_log_does_not_suggest_a_rebuild_while_a_host_is_down() -> None:
+def test_a_rebuild_is_only_the_last_resort_for_a_corrupt_raft_log_while_a_host_is_down() -> None:
     scenario = Scenario()
     scenario.off("db-3")
     raft_log(*EMPTY_LOG)(scenario)
     scenario.change("db-1", scenario.ask.node, role="replica", replicas=())
     (found,) = scenario.diagnose().findings_with_ids("raft-log-damaged")
-    assert (found.remedy, found.repair) == ("kbpg consensus status", None)
+    assert found.remedy.startswith("bring db-3 back; as a last resort")
+    assert found.repair is None
 
 
 def raft_unpatched(scenario: Scenario) -> None:
@@ -1482,8 +1483,6 @@ CASES: tuple[tuple[Break, list[tuple[str, str]], Severity, Action | None], ...] 
     (replay_paused, [("db-2", "replica-replay-paused")], WARNING, Action.RESUME_REPLAY),
     (asynchronous, [("cluster", "synchronous-missing")], CRITICAL, None),
     (ghost, [("cluster", "raft-ghost")], WARNING, Action.REMOVE_RAFT_MEMBER),
-    (no_quorum, [("cluster", "raft-no-quorum")], CRITICAL, None),
-    (quorum_of_followers, [("cluster", "raft-no-quorum")], CRITICAL, None),
     (raft_password, [("db-2", "raft-password")], CRITICAL, Action.RESTART_PATRONI),
     (isolated, [("db-3", "raft-isolated")], CRITICAL, None),
     (no_database, [("cluster", "database-missing")], CRITICAL, Action.APPLY_STEP),
@@ -1559,6 +1558,17 @@ def test_one_fault_is_one_finding(
     assert "{" not in finding.remedy
 
 
+@pytest.mark.parametrize("apply", [no_quorum, quorum_of_followers])
+def test_both_findings_of_a_lost_quorum_have_the_same_remedy(apply: Break) -> None:
+    scenario = Scenario()
+    apply(scenario)
+    critical = [each for each in scenario.diagnose().findings if each.severity is CRITICAL]
+    assert [(each.id, each.remedy) for each in critical] == [
+        ("no-leader", "kbpg consensus rebuild"),
+        ("raft-no-quorum", "kbpg consensus rebuild"),
+    ]
+
+
 def test_restore_copy_is_only_a_notice() -> None:
     scenario = Scenario()
     restore_left(scenario, COPYING)
@@ -1589,6 +1599,7 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "log-shipping-certificate",
         "log-shipper-container",
         "host-unreachable",
+        "raft-no-quorum",
         "backup-none",
         "backup-first",
         "backup-stream",
@@ -2017,7 +2028,8 @@ def test_reinstalled_host_is_one_finding(host: str) -> None:
     scenario = Scenario()
     scenario.bare(host)
     about = [f for f in scenario.diagnose().findings if f.host == host]
-    assert [(f.id, f.remedy) for f in about] == [("host-empty", "kbpg apply-all")]
+    assert [f.id for f in about] == ["host-empty"]
+    assert (about[0].remedy == "kbpg apply-all") is (host != "db-1")
     # A host is claimed before anything is installed there
     assert (about[0].repair is None) is (host == "db-1")
 
@@ -2030,9 +2042,15 @@ def test_empty_hosts_are_not_rebuilt_while_the_only_copy_of_the_data_may_be_offl
     found = scenario.diagnose().findings_with_ids("host-empty")
     assert [f.host for f in found] == ["db-2", "db-3"]
     assert {f.repair for f in found} == {None}
-    assert {f.remedy for f in found} == {
-        "bring db-1 back online first: the only copy of the data may be there"
-    }
+    assert all(f.remedy.startswith("bring db-1 back;") for f in found)
+
+
+def test_an_empty_host_is_installed_alone_while_another_is_unreachable() -> None:
+    scenario = Scenario()
+    scenario.off("proxy-1")
+    scenario.bare("db-2")
+    (found,) = scenario.diagnose().findings_with_ids("host-empty")
+    assert found.remedy == "kbpg apply-all --host db-2"
 
 
 def test_empty_hosts_that_are_a_majority_are_not_built() -> None:

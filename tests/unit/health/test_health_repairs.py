@@ -82,7 +82,8 @@ def test_maintenance_mode_is_not_ended_while_there_are_two_primaries() -> None:
 def test_remedy_for_no_primary_in_maintenance_mode_is_resume() -> None:
     scenario = Scenario()
     paused(scenario)
-    scenario.change("db-1", scenario.ask.node, role="replica", replicas=())
+    for name in scenario.context.db_names:
+        scenario.change(name, scenario.ask.node, role="replica", replicas=(), receiving=False)
     finding = one(scenario, "no-leader")
     assert finding.seen.endswith("Patroni is in maintenance mode, so there is no automatic failover")
     assert finding.remedy == "kbpg resume"
@@ -92,7 +93,7 @@ def test_remedy_for_stopped_postgresql_in_maintenance_mode_is_resume() -> None:
     scenario = Scenario()
     scenario.lost("db-2")
     scenario.change("db-2", scenario.ask.node, state="stopped")
-    assert "docker logs" in one(scenario, "postgres-down").remedy
+    assert "logs --host db-2" in one(scenario, "postgres-down").remedy
     paused(scenario)
     assert one(scenario, "postgres-down").remedy == "kbpg resume"
 

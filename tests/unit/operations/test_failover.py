@@ -2,106 +2,110 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
-from tests.fakes.fake_host import FakeHost
-from tests.fakes.patroni_server import Served, replica, served
-from tests.fakes.small_cluster import DATABASES, context
-from tests.unit.operations.test_leaderless import REPLICA, SEEN, raft
+from tests.fakes.clock import Clock
+from tests.fakes.outage_hosts import OutageHosts
+from tests.fakes.patroni_server import Served, served
+from tests.unit.operations.test_leaderless import without_primary
 
+from kbpg.cluster.outage.state import Outage
 from kbpg.common.errors import HostError, NotConverged, Refused
-from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.transport.host import Output
 from kbpg.operations import failover
 
 
-@pytest.fixture(autouse=True)
-def quorum(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(failover, "read_consensus", lambda runtime: raft())
+@pytest.fixture
+def cluster() -> OutageHosts:
+    return without_primary()
 
 
-def runtime(hosts: dict[str, FakeHost]) -> Any:
-    return make_cluster_runtime(context(), hosts, FakeHost("controller"))
+def assert_refused(
+    cluster: OutageHosts, earlier: Outage, message: str, host: str = "db-2", *, accept_loss: bool = False
+) -> None:
+    patroni = Served({})
+    with served(patroni) as hosts, pytest.raises(Refused, match=message):
+        failover.fail_over(cluster.runtime(hosts), earlier, host, accept_loss=accept_loss)
+    assert patroni.asked == []
 
 
-def test_failover_with_data_loss_is_refused() -> None:
-    scenario = Served({name: replica() for name in DATABASES})
-    with served(scenario) as hosts, pytest.raises(Refused, match="db-3 is not the most advanced node"):
-        failover.fail_over(runtime(hosts), replace(SEEN, host="db-3"), accept_loss=False)
-    assert scenario.asked == []
+def promote(cluster: OutageHosts, patroni: Served) -> int:
+    with served(patroni) as hosts:
+        hosts["db-2"].programs["docker"] = lambda host, argv, stdin: Output(0, "", "FATAL: no WAL\n")
+        return failover.fail_over(cluster.runtime(hosts), cluster.read(), "db-2", accept_loss=False)
 
 
-def test_existing_primary_refuses_failover_even_with_accept_loss() -> None:
-    scenario = Served({name: replica() for name in DATABASES})
-    with served(scenario) as hosts, pytest.raises(Refused, match="db-1 is the primary"):
-        failover.fail_over(runtime(hosts), replace(SEEN, writable=("db-1",)), accept_loss=True)
-    assert scenario.asked == []
+def test_failover_with_data_loss_is_refused(cluster: OutageHosts) -> None:
+    assert_refused(cluster, cluster.read(), "db-3 is not the most advanced node", "db-3")
 
 
-def test_primary_elected_since_the_first_check_is_not_replaced() -> None:
-    scenario = Served({name: replica() for name in DATABASES})
-    scenario.nodes["db-3"].update(role="primary")
-    with served(scenario) as hosts, pytest.raises(Refused, match="cannot fail over: db-3 is the primary"):
-        failover.fail_over(runtime(hosts), SEEN, accept_loss=True)
-    assert scenario.asked == []
+def test_existing_primary_refuses_failover_even_with_accept_loss(cluster: OutageHosts) -> None:
+    earlier = without_primary()
+    earlier.accept_writes("db-1")
+    assert_refused(cluster, earlier.read(), "db-1 is the primary", accept_loss=True)
 
 
-def test_quorum_lost_since_the_first_check_refuses_the_failover(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(failover, "read_consensus", lambda runtime: raft(quorum=False))
-    scenario = Served({name: replica() for name in DATABASES})
-    with served(scenario) as hosts, pytest.raises(Refused, match="Raft has no quorum"):
-        failover.fail_over(runtime(hosts), SEEN, accept_loss=False)
-    assert scenario.asked == []
+def test_primary_elected_since_the_first_check_is_not_replaced(cluster: OutageHosts) -> None:
+    earlier = cluster.read()
+    cluster.set_status("db-3", role="primary")
+    assert_refused(cluster, earlier, "cannot fail over: db-3 is the primary", accept_loss=True)
 
 
-def test_rejection_by_patroni_is_reported() -> None:
-    scenario = Served({name: replica() for name in DATABASES}, act=lambda *asked: 412)
-    with served(scenario) as hosts, pytest.raises(HostError, match="rejected the failover with HTTP 412"):
-        failover.fail_over(runtime(hosts), SEEN, accept_loss=False)
-    assert scenario.asked == [("db-2", "POST", "/failover", {"candidate": "db-2"})]
+def test_quorum_lost_since_the_first_check_refuses_the_failover(cluster: OutageHosts) -> None:
+    earlier = cluster.read()
+    cluster.lose_quorum()
+    assert_refused(cluster, earlier, "Raft has no quorum")
 
 
-def test_candidate_is_the_member_name_if_it_differs_from_the_host_name() -> None:
+def test_sync_key_changed_since_the_first_check_needs_consent(cluster: OutageHosts) -> None:
+    cluster.disconnect("db-1")
+    cluster.report_sync("db-1 db-2 db-3", 1, "db-2", "db-3")
+    earlier = cluster.read()
+    cluster.report_sync("db-1", 0, "db-2", "db-3")
+    assert_refused(cluster, earlier, "db-1 may have commits that db-2 lacks")
+
+
+@pytest.mark.parametrize("has_living_holder", [False, True])
+def test_only_the_lock_of_a_lost_primary_is_awaited(
+    cluster: OutageHosts, clock: Clock, monkeypatch: pytest.MonkeyPatch, has_living_holder: bool
+) -> None:
+    monkeypatch.setattr(failover, "read_wal_positions", lambda _: cluster.positions)
+    cluster.set_status("db-2", sees_leader_lock=True, receiving=has_living_holder)
+    assert failover.read_failover_state(cluster.runtime()).is_locked
+    timers = cluster.context.inventory.timers
+    assert clock.now == pytest.approx(0 if has_living_holder else timers.ttl + timers.loop_wait, abs=1)
+
+
+def test_rejection_by_patroni_is_reported(cluster: OutageHosts) -> None:
+    patroni = Served({}, act=lambda *asked: 412)
+    with pytest.raises(HostError, match="rejected the failover with HTTP 412"):
+        promote(cluster, patroni)
+    assert patroni.asked == [("db-2", "POST", "/failover", {"candidate": "db-2"})]
+
+
+def test_candidate_is_the_member_name_if_it_differs_from_the_host_name(cluster: OutageHosts) -> None:
     """Patroni knows a renamed host by its former name until it is restarted."""
-    scenario = Served({name: replica() for name in DATABASES}, act=lambda *asked: 412)
-    scenario.nodes["db-2"]["patroni"]["name"] = "old-db-2"
-    seen = replace(SEEN, nodes={**SEEN.nodes, "db-2": replace(REPLICA, name="old-db-2")})
-    with served(scenario) as hosts, pytest.raises(HostError, match="db-2: Patroni rejected the failover"):
-        failover.fail_over(runtime(hosts), seen, accept_loss=False)
-    assert scenario.asked == [("db-2", "POST", "/failover", {"candidate": "old-db-2"})]
+    patroni = Served({}, act=lambda *asked: 412)
+    cluster.set_status("db-2", name="old-db-2")
+    with pytest.raises(HostError, match="db-2: Patroni rejected the failover"):
+        promote(cluster, patroni)
+    assert patroni.asked == [("db-2", "POST", "/failover", {"candidate": "old-db-2"})]
 
 
-def test_promotion_of_another_node_is_an_error() -> None:
-    scenario = Served({name: replica() for name in DATABASES})
-
+def test_promotion_of_another_node_is_an_error(cluster: OutageHosts) -> None:
     def act(host: str, method: str, path: str, body: Any) -> int:
-        scenario.nodes["db-3"].update(role="primary")
+        cluster.set_status("db-3", role="primary")
         return 503
 
-    scenario.act = act
-    with (
-        served(scenario) as hosts,
-        pytest.raises(NotConverged, match="db-3 became the primary instead of db-2"),
-    ):
-        failover.fail_over(runtime(hosts), SEEN, accept_loss=False)
+    with pytest.raises(NotConverged, match="db-3 became the primary instead of db-2"):
+        promote(cluster, Served({}, act=act))
 
 
 @pytest.mark.usefixtures("clock")
-def test_promotion_timeout_includes_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_promotion_timeout_includes_the_log(cluster: OutageHosts, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(failover, "PROMOTION_TIMEOUT", 0.3)
-    scenario = Served({name: replica() for name in DATABASES}, act=lambda *asked: 503)
-    with served(scenario) as hosts:
-        hosts["db-2"].programs["docker"] = lambda host, argv, stdin: failover_log()
-        with pytest.raises(
-            NotConverged,
-            match=r"timed out after 0\.3 s without progress, waiting for db-2 to become the primary",
-        ) as caught:
-            failover.fail_over(runtime(hosts), SEEN, accept_loss=False)
+    message = r"timed out after 0\.3 s without progress, waiting for db-2 to become the primary"
+    with pytest.raises(NotConverged, match=message) as caught:
+        promote(cluster, Served({}, act=lambda *asked: 503))
     assert "  FATAL: no WAL" in caught.value.detail
-
-
-def failover_log() -> Any:
-    from kbpg.engine.transport.host import Output
-
-    return Output(0, "", "FATAL: no WAL\n")

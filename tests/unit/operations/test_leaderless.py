@@ -2,176 +2,240 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from tests.fakes.outage_hosts import EMPTY, UNMOUNTED, OutageHosts
+from tests.unit.inventory.test_node_roles import REPLICA, THREE, context_of, inventory
 
-from kbpg.cli.operating.operate import format_data_loss
-from kbpg.operations.failover import (
-    FailoverState,
-    data_loss_error,
-    describe_certain_loss,
-    describe_possible_loss,
-    why_loss_needs_consent,
-    why_not_fail_over,
-)
-from kbpg.services.missing_data import MissingData
-from kbpg.services.patroni import NodeStatus
-from kbpg.services.quorum import Consensus, ConsensusMember
-from kbpg.steps.resources.wal_position import NO_DATA, UNREACHABLE, WalPosition
-
-MEMBERS = {f"db-{n}": f"192.0.2.{n}:7000" for n in (1, 2, 3)}
-REPLICA = NodeStatus("running", "replica", 4, "4.1.5", "7", False, False, False, ())
-GONE = "Patroni is not responding: refused"
+from kbpg.cli.console import to_plain_text
+from kbpg.cli.operating.operate import describe_certain_loss, format_data_loss
+from kbpg.cluster.outage.reader import UNREACHABLE
+from kbpg.cluster.outage.refusals import why_not_fail_over
+from kbpg.cluster.outage.state import WalPosition
+from kbpg.common.errors import Refused
+from kbpg.operations.failover import require_may_fail_over
+from kbpg.services.patroni import ProbeReport
+from kbpg.steps.resources.wal_position import NO_DATA
 
 
-def raft(*, quorum: bool = True) -> Consensus:
-    status = ConsensusMember(
-        "192.0.2.2:7000", quorum, 1, 9, 9, {"192.0.2.3:7000": True}, "192.0.2.2:7000", "leader"
-    )
-    return Consensus(MEMBERS, {"db-1": "refused", "db-2": status, "db-3": status})
+def without_primary() -> OutageHosts:
+    """The former primary db-1 is stopped, but its data directory is readable. db-3 is behind."""
+    cluster = OutageHosts()
+    cluster.stop_patroni("db-1")
+    cluster.set_positions({"db-3": WalPosition(4, 400, "7")})
+    return cluster
 
 
-SEEN = FailoverState(
-    "db-2",
-    raft(),
-    {"db-1": GONE, "db-2": REPLICA, "db-3": REPLICA},
-    (),
-    {"db-1": WalPosition(4, 500, "7"), "db-2": WalPosition(4, 500, "7"), "db-3": WalPosition(4, 400, "7")},
-)
-"""The former primary db-1 is down, but its data directory is readable."""
+@pytest.fixture
+def cluster() -> OutageHosts:
+    return without_primary()
 
 
-def refused(seen: FailoverState) -> tuple[str, str]:
-    refusal = why_not_fail_over(seen)
-    assert refusal is not None
-    return refusal.message, refusal.hint or ""
+def refusal(cluster: OutageHosts, host: str = "db-2", *, accept_loss: bool = False) -> Refused | None:
+    runtime = cluster.runtime()
+    runtime.refresh_facts(dict.fromkeys(runtime.hosts, ()))
+    try:
+        require_may_fail_over(runtime, cluster.read(), host, accept_loss=accept_loss)
+    except Refused as error:
+        return error
+    return None
 
 
-def test_most_advanced_replica_can_be_promoted_without_data_loss() -> None:
-    assert why_not_fail_over(SEEN) is None
-    assert describe_certain_loss(SEEN) == []
-    assert describe_possible_loss(SEEN, "quorum") == []
+def refused(cluster: OutageHosts, host: str = "db-2") -> tuple[str, str]:
+    """Return the message and the hint of a refusal that no consent overrides."""
+    error = refusal(cluster, host, accept_loss=True)
+    assert error is not None
+    return error.message, error.hint or ""
 
 
-def test_refused_while_a_primary_exists() -> None:
-    leads = replace(SEEN, nodes={**SEEN.nodes, "db-3": replace(REPLICA, role="primary")})
-    assert refused(leads) == ("cannot fail over: db-3 is the primary", "kbpg switchover --to db-2")
-    assert refused(replace(leads, host="db-3")) == ("cannot fail over: db-3 is the primary", "kbpg status")
+def certain_loss(cluster: OutageHosts, host: str = "db-2") -> list[str]:
+    outage = cluster.read()
+    return describe_certain_loss(outage, outage.node(host))
 
 
-def test_refused_while_any_postgresql_accepts_writes() -> None:
-    message, hint = refused(replace(SEEN, writable=("db-1",)))
+def loss_report(cluster: OutageHosts, host: str = "db-2") -> list[str]:
+    outage = cluster.read()
+    return to_plain_text(format_data_loss(outage, outage.node(host))).splitlines()
+
+
+def test_most_advanced_replica_can_be_promoted_without_data_loss(cluster: OutageHosts) -> None:
+    assert refusal(cluster) is None
+    assert loss_report(cluster) == ["no data loss: no node has more WAL than db-2"]
+
+
+def test_refused_while_a_primary_exists(cluster: OutageHosts) -> None:
+    cluster.set_status("db-3", role="primary")
+    assert refused(cluster) == ("cannot fail over: db-3 is the primary", "kbpg switchover --to db-2")
+    assert refused(cluster, "db-3") == ("cannot fail over: db-3 is the primary", "kbpg status")
+
+
+def test_a_stalled_primary_is_to_be_fenced(cluster: OutageHosts) -> None:
+    cluster.set_status("db-3", role="primary", progress=ProbeReport(stall="disk"))
+    assert refused(cluster)[1] == "it is stalled: use kbpg failover fence"
+
+
+def test_refused_while_any_postgresql_accepts_writes(cluster: OutageHosts) -> None:
+    cluster.accept_writes("db-1")
+    message, hint = refused(cluster)
     assert message == "cannot fail over: db-1 is the primary"
     assert "stop its patroni container first" in hint
 
 
-def test_refused_while_a_replica_streams_from_an_unreachable_primary() -> None:
-    nodes = {**SEEN.nodes, "db-3": replace(REPLICA, receiving=True)}
-    assert refused(replace(SEEN, nodes=nodes))[0] == (
-        "cannot fail over: db-3 is streaming from a primary that kbpg cannot reach"
-    )
+def test_refused_while_a_replica_streams_from_an_unreachable_primary(cluster: OutageHosts) -> None:
+    cluster.disconnect("db-1")
+    cluster.stream("db-3", "192.0.2.1")
+    assert refused(cluster)[0] == "cannot fail over: db-3 is streaming from a primary that kbpg cannot reach"
 
 
-def test_lost_quorum_suggests_a_raft_rebuild() -> None:
-    message, hint = refused(replace(SEEN, consensus=raft(quorum=False)))
+@pytest.mark.parametrize("sender", ["192.0.2.1", "198.51.100.1", None], ids=["db-1", "unlisted", "unknown"])
+def test_refused_while_a_replica_streams_although_all_hosts_are_reachable(sender: str | None) -> None:
+    """Docker on db-1 responds. Its Patroni does not, and its PostgreSQL rejects kbpg's login."""
+    cluster = OutageHosts()
+    cluster.hang_patroni("db-1")
+    cluster.stream("db-3", sender)
+    assert "db-3 is streaming from" in refused(cluster)[0]
+
+
+def test_lost_quorum_suggests_a_raft_rebuild(cluster: OutageHosts) -> None:
+    cluster.disconnect("db-1")
+    cluster.lose_quorum()
+    message, hint = refused(cluster)
     assert "no quorum" in message
     assert "kbpg consensus rebuild" in hint
 
 
+def test_a_stopped_candidate_is_refused(cluster: OutageHosts) -> None:
+    assert refused(cluster, "db-1") == (
+        "cannot fail over to db-1: the container patroni is stopped",
+        "kbpg apply-all --host db-1",
+    )
+
+
+def test_a_candidate_whose_postgresql_is_not_running_is_refused(cluster: OutageHosts) -> None:
+    cluster.set_status("db-2", state="start failed")
+    assert refused(cluster)[0] == "cannot fail over to db-2: its PostgreSQL is `start failed`"
+
+
 @pytest.mark.parametrize(
-    ("change", "message"),
+    ("positions", "reason"),
     [
-        ({"host": "db-1"}, f"cannot fail over to db-1: {GONE}"),
-        (
-            {"nodes": {**SEEN.nodes, "db-2": replace(REPLICA, state="start failed")}},
-            "cannot fail over to db-2: its PostgreSQL is `start failed`",
-        ),
-        (
-            {"positions": {**SEEN.positions, "db-2": "no pg_control"}},
-            "cannot fail over to db-2: no pg_control",
-        ),
-        (
-            {"positions": {**SEEN.positions, "db-3": WalPosition(9, 900, "8")}},
-            "cannot fail over to db-2: the data on db-3 belongs to a different cluster",
-        ),
+        ({"db-2": "no pg_control"}, "no pg_control"),
+        ({"db-2": UNMOUNTED}, UNMOUNTED.reason),
+        ({"db-2": UNREACHABLE}, UNREACHABLE),
     ],
 )
-def test_ineligible_candidate_is_refused(change: dict[str, object], message: str) -> None:
-    assert refused(replace(SEEN, **change))[0] == message  # type: ignore[arg-type]
+def test_a_candidate_without_usable_data_is_refused(cluster: OutageHosts, positions, reason: str) -> None:
+    cluster.set_positions(positions)
+    assert refused(cluster)[0] == f"cannot fail over to db-2: {reason}"
 
 
-def test_hint_suggests_a_better_responding_candidate() -> None:
-    assert refused(replace(SEEN, host="db-1"))[1] == "kbpg failover --to db-2"
+def test_hint_suggests_a_better_responding_candidate(cluster: OutageHosts) -> None:
+    cluster.set_container("db-1", "patroni", "running")
+    assert refused(cluster, "db-1") == (
+        "cannot fail over to db-1: Patroni is not responding",
+        "kbpg failover --to db-2 --yes",
+    )
 
 
-def test_data_loss_is_reported_in_bytes_or_by_timeline() -> None:
-    behind = replace(SEEN, host="db-3")
-    assert describe_certain_loss(behind) == [
+def test_data_loss_is_reported_in_bytes_or_by_timeline(cluster: OutageHosts) -> None:
+    assert certain_loss(cluster, "db-3") == [
         "db-1 has 100 bytes of WAL that db-3 does not have",
         "db-2 has 100 bytes of WAL that db-3 does not have",
     ]
-    refusal = data_loss_error(behind)
-    assert refusal.hint == "kbpg failover --to db-2, or start db-1, or proceed with --accept-loss"
-    newer = replace(SEEN, positions={**SEEN.positions, "db-1": WalPosition(5, 1, "7")})
-    (line,) = describe_certain_loss(newer)
+    cluster.set_positions({"db-1": WalPosition(5, 1, "7")})
+    (line,) = certain_loss(cluster)
     assert "db-1 is on timeline 5" in line
 
 
-def test_wal_on_an_older_timeline_is_not_data_loss() -> None:
-    older = replace(SEEN, positions={**SEEN.positions, "db-1": WalPosition(3, 9000, "7")})
-    assert describe_certain_loss(older) == []
+def test_a_candidate_that_is_behind_gets_the_safe_way_first(cluster: OutageHosts) -> None:
+    hint = refusal(cluster, "db-3").hint
+    assert hint.startswith("kbpg failover --to db-2 --yes; as a last resort")
+    assert hint.endswith("kbpg failover --to db-3 --accept-loss")
+    cluster.set_positions({"db-1": WalPosition(4, 501, "7")})
+    assert refusal(cluster).hint.startswith("kbpg apply-all --host db-1; as a last resort")
 
 
-@pytest.mark.parametrize(("synchronous", "comforted"), [("quorum", True), ("strict", True), ("off", False)])
-def test_unreachable_node_is_possible_data_loss(synchronous: str, comforted: bool) -> None:
-    away = replace(SEEN, positions={**SEEN.positions, "db-1": "host is unreachable"})
-    (line,) = describe_possible_loss(away, synchronous)
-    assert line.startswith("db-1: host is unreachable: data that exists only there is lost")
-    assert ("unless none was streaming at the time" in line) is comforted
+def test_a_better_candidate_is_not_called_safe_if_it_needs_consent_too(cluster: OutageHosts) -> None:
+    cluster.disconnect("db-1")
+    assert refusal(cluster, "db-2") is not None
+    hint = refusal(cluster, "db-3").hint
+    assert "--to db-2 --yes" not in hint
+    assert "bring db-1 back" in hint
 
 
-def test_two_unreachable_nodes_get_no_reassurance_and_empty_nodes_are_ignored() -> None:
-    away = {"db-1": "host is unreachable", "db-3": "host is unreachable"}
-    lines = describe_possible_loss(replace(SEEN, positions={**SEEN.positions, **away}), "quorum")
-    assert [line.endswith("is lost") for line in lines] == [True, True]
-    assert describe_possible_loss(replace(SEEN, positions={**SEEN.positions, "db-1": NO_DATA}), "off") == []
-
-
-EMPTY = MissingData("/data is missing or empty")
-UNMOUNTED = MissingData("/data is in /etc/fstab but not mounted", "ssh db-1 mount /data")
+def test_wal_on_an_older_timeline_is_not_data_loss(cluster: OutageHosts) -> None:
+    cluster.set_positions({"db-1": WalPosition(3, 9000, "7")})
+    assert certain_loss(cluster) == []
+    assert refusal(cluster) is None
 
 
 @pytest.mark.parametrize(
-    ("others", "needs_consent"),
+    ("members", "quorum", "is_safe"),
     [
-        ({"db-1": UNREACHABLE}, False),
-        ({"db-1": UNREACHABLE, "db-3": UNREACHABLE}, True),
-        ({"db-1": "could not read its WAL position"}, True),
-        ({"db-1": EMPTY}, True),
-        ({"db-1": UNMOUNTED, "db-3": UNMOUNTED}, True),
-        ({"db-1": WalPosition(4, 501, "7")}, True),
+        ("db-1 db-2 db-3", 1, True),
+        ("db-1 db-2", 0, True),
+        ("db-1 db-3", 0, True),
+        ("db-1", 0, False),
+        ("db-1 db-2", 1, False),
     ],
 )
-def test_no_loss_is_claimed_only_if_every_position_is_known(others, needs_consent) -> None:
-    seen = replace(SEEN, positions={**SEEN.positions, **others})
-    assert "no data loss" not in str(format_data_loss(seen, "quorum"))
-    assert why_not_fail_over(seen) is None
-    refusal = why_loss_needs_consent(seen)
-    assert bool(refusal and refusal.hint.endswith("--accept-loss")) is needs_consent
+def test_an_unreachable_node_needs_consent_unless_the_sync_key_rules_out_a_loss(
+    cluster: OutageHosts, members: str, quorum: int, is_safe: bool
+) -> None:
+    cluster.disconnect("db-1")
+    cluster.report_sync(members, quorum, "db-2", "db-3")
+    assert (refusal(cluster) is None) is is_safe
+    assert loss_report(cluster) == [
+        "no data loss: Patroni's /sync key shows that db-2 has every synchronous commit"
+        if is_safe
+        else "possible data loss: commits that only db-1 has"
+    ]
+
+
+def test_two_unreachable_nodes_get_no_reassurance(cluster: OutageHosts) -> None:
+    cluster.disconnect("db-1", "db-3")
+    cluster.report_sync("db-1 db-2 db-3", 1, "db-2")
+    assert loss_report(cluster) == [
+        f"possible data loss: commits that only {name} has" for name in ("db-1", "db-3")
+    ]
+
+
+def test_a_node_that_never_had_data_is_ignored(cluster: OutageHosts) -> None:
+    cluster.set_positions({"db-1": NO_DATA})
+    assert refusal(cluster) is None
+    assert loss_report(cluster) == ["no data loss: no node has more WAL than db-2"]
+
+
+@pytest.mark.parametrize(
+    "others",
+    [
+        {"db-1": UNREACHABLE},
+        {"db-1": UNREACHABLE, "db-3": UNREACHABLE},
+        {"db-1": "could not read its WAL position"},
+        {"db-1": EMPTY},
+        {"db-1": UNMOUNTED, "db-3": UNMOUNTED},
+        {"db-1": WalPosition(4, 501, "7")},
+    ],
+)
+def test_without_a_sync_key_every_position_must_be_known(cluster: OutageHosts, others) -> None:
+    cluster.set_positions(others)
+    assert "no data loss" not in str(loss_report(cluster))
+    assert refusal(cluster).hint.endswith("kbpg failover --to db-2 --accept-loss")
+    assert refusal(cluster, accept_loss=True) is None
 
 
 def test_an_empty_replica_only_host_needs_no_consent() -> None:
-    seen = replace(SEEN, positions={**SEEN.positions, "db-3": EMPTY}, replica_only=("db-3",))
-    assert why_loss_needs_consent(seen) is None
+    cluster = OutageHosts(context_of(inventory(*THREE, REPLICA)))
+    cluster.set_positions({"h4": EMPTY})
+    assert refusal(cluster, "h2") is None
 
 
 @pytest.mark.parametrize("candidate", ["db-2", "db-3"], ids=["most advanced of the rest", "behind"])
-def test_the_refusal_has_the_mount_command(candidate: str) -> None:
-    seen = replace(SEEN, host=candidate, positions={**SEEN.positions, "db-1": UNMOUNTED})
-    assert why_loss_needs_consent(seen).detail[-1] == "  ssh db-1 mount /data"
+def test_the_refusal_has_the_mount_command(cluster: OutageHosts, candidate: str) -> None:
+    cluster.set_positions({"db-1": UNMOUNTED})
+    assert refusal(cluster, candidate).detail[-1] == f"  {cluster.read().node('db-1').mount_command}"
 
 
-def test_a_candidate_without_its_volume_is_refused() -> None:
-    seen = replace(SEEN, positions={**SEEN.positions, "db-2": UNMOUNTED})
-    assert refused(seen)[0] == f"cannot fail over to db-2: {UNMOUNTED}"
+def test_the_data_of_two_clusters_is_refused(cluster: OutageHosts) -> None:
+    cluster.set_positions({"db-3": WalPosition(9, 900, "8")})
+    refused = why_not_fail_over(cluster.read(), "db-2", accept_loss=True)
+    assert refused.message == "cannot fail over: the nodes have the data of different clusters"

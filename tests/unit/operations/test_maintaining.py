@@ -4,47 +4,50 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from tests.fakes.outage_hosts import REPLICA
 from tests.fakes.small_cluster import context, looking
-from tests.unit.operations.test_leaderless import GONE, REPLICA, SEEN
+from tests.unit.operations.test_leaderless import loss_report, without_primary
 
 from kbpg.cli.console import to_plain_text
-from kbpg.cli.operating.operate import _format_maintenance_mode, format_data_loss, format_wal_positions
+from kbpg.cli.operating.operate import _format_maintenance_mode, format_wal_positions
+from kbpg.cluster.outage.state import WalPosition
 from kbpg.cluster.patroni_change import PatroniUnauthorized
 from kbpg.operations import patroni_pause
 from kbpg.services.patroni import NodeFact
-from kbpg.steps.resources.wal_position import WalPosition
 
 
-def test_all_most_advanced_nodes_are_marked() -> None:
-    assert to_plain_text(format_wal_positions(SEEN)) == (
+def test_each_node_is_listed_with_its_position_and_its_problem() -> None:
+    assert to_plain_text(format_wal_positions(without_primary().read())) == (
         "WAL positions\n"
-        f"  db-1  timeline 4, 0/1F4, the most advanced; {GONE}\n"
-        "  db-2  timeline 4, 0/1F4, the most advanced; replica, running\n"
-        "  db-3  timeline 4, 0/190; replica, running\n"
+        "  db-1: timeline 4, 0/1F4; the container patroni is stopped\n"
+        "  db-2: timeline 4, 0/1F4\n"
+        "  db-3: timeline 4, 0/190\n"
     )
 
 
-def test_without_any_position_none_is_marked() -> None:
-    unread = replace(SEEN, positions=dict.fromkeys(SEEN.positions, "host is unreachable"))
-    assert "most advanced" not in to_plain_text(format_wal_positions(unread))
+def test_a_node_without_a_position_is_listed_with_the_reason() -> None:
+    cluster = without_primary()
+    cluster.disconnect("db-1")
+    assert "  db-1: host is unreachable\n" in to_plain_text(format_wal_positions(cluster.read()))
 
 
 def test_certain_data_loss_is_listed_before_possible_data_loss() -> None:
-    away = replace(
-        SEEN, positions={**SEEN.positions, "db-1": "host is unreachable", "db-2": WalPosition(4, 300, "7")}
-    )
-    assert to_plain_text(format_data_loss(away, "off")) == (
-        "data loss: db-3 has 100 bytes of WAL that db-2 does not have\n"
-        "possible data loss: db-1: host is unreachable: data that exists only there is lost\n"
-    )
+    cluster = without_primary()
+    cluster.disconnect("db-1")
+    cluster.set_positions({"db-2": WalPosition(4, 300, "7")})
+    assert loss_report(cluster) == [
+        "data loss: db-3 has 100 bytes of WAL that db-2 does not have",
+        "possible data loss: commits that only db-1 has",
+    ]
 
 
 def test_no_data_loss_is_reported_and_resume_is_suggested() -> None:
-    paused = replace(SEEN, nodes={**SEEN.nodes, "db-3": replace(REPLICA, paused=True)})
-    assert to_plain_text(format_data_loss(paused, "quorum")) == (
-        "no data loss: no node has more WAL than db-2\n"
-        "Patroni is in maintenance mode: after kbpg resume, a replica is promoted automatically\n"
-    )
+    cluster = without_primary()
+    cluster.set_status("db-3", paused=True)
+    assert loss_report(cluster) == [
+        "no data loss: no node has more WAL than db-2",
+        "Patroni is in maintenance mode: after kbpg resume, a replica is promoted automatically",
+    ]
 
 
 def test_maintenance_mode_lists_confirming_and_unconfirmed_nodes() -> None:

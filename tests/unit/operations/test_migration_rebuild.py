@@ -1,5 +1,6 @@
 """A rebuild during a consensus migration: no node starts until all have stopped, and the old store too."""
 
+from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -16,31 +17,44 @@ from kbpg.engine.transport.host import Output
 from kbpg.operations import consensus, migration_rebuild, store_rebuild
 from kbpg.operations.consensus_migration import ConsensusMigrationPhase
 from kbpg.services.consensus_record import ConsensusRecord, with_store
+from kbpg.services.data_directory import DataFact
+from kbpg.services.files import AnyEntryFact
 from kbpg.services.layout import BRIDGE, ETCD, PATRONI, RAFT_VOTER
 from kbpg.services.missing_data import MissingData
+from kbpg.services.volumes import MissingVolumesFact
 
 cluster = migration.cluster
 
 
 @pytest.fixture(autouse=True)
-def simulated_stores(monkeypatch):
+def simulated_stores(monkeypatch, cluster):
+    data = Output(0, f"{migration.PATHS.pgdata}\n16\n7\n0\n")
+    for host in cluster.hosts.values():
+        host.answers[DataFact] = lambda *_: data
+        host.answers |= dict.fromkeys((AnyEntryFact, MissingVolumesFact), lambda *_: Output(0, ""))
+    monkeypatch.setattr(MissingVolumesFact, "parse", lambda *_: {})
+    monkeypatch.setattr("kbpg.cluster.outage.reader.replication_role_facts", lambda _: ())
     monkeypatch.setattr("kbpg.operations.raft.read_wal_position", lambda _, host: POSITIONS[host.name])
     monkeypatch.setattr("kbpg.steps.resources.first_primary.read_wal_positions", lambda _: POSITIONS)
     monkeypatch.setattr(migration_rebuild, "empty_hosts", lambda *_: [])
-    monkeypatch.setattr(migration_rebuild, "read_hosts_without_data", lambda _: {})
     monkeypatch.setattr(store_rebuild, "_create_etcd_on_connected_hosts", Mock())
     monkeypatch.setattr(store_rebuild, "has_lost_only_keys", lambda _: True)
     monkeypatch.setattr(consensus.external_etcd, "delete_cluster_keys", Mock())
     monkeypatch.setattr(consensus, "await_promotion", Mock())
     monkeypatch.setattr(consensus.Rebuild, "run", lambda _, before: before.seed_host)
-    monkeypatch.setattr(consensus.Rebuild, "_read_hosts_up_in_haproxy", lambda _: {})
-    monkeypatch.setattr(consensus.Rebuild, "_read_upstream_hosts", lambda *_: {})
     monkeypatch.setattr(consensus.Rebuild, "_read_wal_positions", lambda *_: POSITIONS)
 
 
 def interrupt_migration(cluster, old="raft", new="etcd"):
     cluster.use(old)
     cluster.interrupt(ConsensusMigrationPhase.NEXT_NODE, 2, new)
+
+
+def stop_primary(cluster):
+    """The replicas have noticed, and no longer stream."""
+    del cluster.running[cluster.primary]
+    status = cluster.node
+    cluster.node = lambda host: replace(status(host), receiving=False)
 
 
 def rebuild(cluster, old="raft", new="etcd", without=()):
@@ -98,16 +112,21 @@ def test_working_stores_are_not_rebuilt(cluster):
 def test_a_lost_host_must_be_given_up(cluster):
     interrupt_migration(cluster)
     del cluster.hosts["db-1"]
-    with pytest.raises(Refused, match="proceed with --without db-1"):
+    with pytest.raises(Refused, match="streaming from a primary that kbpg cannot reach"):
+        rebuild(cluster, without=("db-1",)).check()
+    stop_primary(cluster)
+    with pytest.raises(Refused, match="db-1 may have commits") as caught:
         rebuild(cluster).check()
+    assert caught.value.hint.endswith("--without db-1")
     rebuild(cluster, without=("db-1",)).check()
 
 
 def test_a_host_that_looks_empty_must_be_given_up(cluster, monkeypatch):
     interrupt_migration(cluster)
+    stop_primary(cluster)
     monkeypatch.setattr(migration_rebuild, "empty_hosts", lambda *_: ["db-1"])
     monkeypatch.setattr(
-        migration_rebuild, "read_hosts_without_data", lambda _: {"db-1": MissingData("empty")}
+        "kbpg.cluster.outage.reader.find_missing_data", lambda *_: {"db-1": MissingData("empty")}
     )
     with pytest.raises(Refused, match="db-1 may have commits") as caught:
         rebuild(cluster).check()

@@ -7,18 +7,23 @@ from typing import Any
 
 import pytest
 import yaml
+from tests.fakes.clock import Clock
+from tests.fakes.outage_hosts import EMPTY, MEMBER, OutageHosts
 from tests.fakes.small_cluster import DATABASES, context
 
+from kbpg.cluster.outage.reader import UNREACHABLE
+from kbpg.cluster.outage.state import WalPosition
 from kbpg.cluster.replicas import why_not_stop_patroni
 from kbpg.operations.raft import (
     BeforeRebuild,
+    Rebuild,
     config_without_partners,
     render_full_patroni_config,
     why_not_rebuild,
 )
 from kbpg.services.consensus import member_addresses
 from kbpg.services.quorum import Consensus, ConsensusMember
-from kbpg.steps.resources.wal_position import NO_DATA, WalPosition
+from kbpg.steps.resources.wal_position import NO_DATA
 
 CONTEXT = context()
 MEMBERS = member_addresses(CONTEXT)
@@ -127,158 +132,217 @@ def test_no_quorum_if_the_raft_leader_has_none() -> None:
     assert Consensus(MEMBERS, {"db-1": leader, **elsewhere}).hosts_with_quorum_and_leader == ["db-2", "db-3"]
 
 
-LOST = BeforeRebuild(
-    consensus(quorum=False),
-    leaders=(),
-    positions={name: WalPosition(2, 100, "7") for name in DATABASES},
-    states=dict.fromkeys(DATABASES, "running"),
-    recorded=dict.fromkeys(DATABASES, "7"),
-)
+STARTED = "20261123T135809Z"
 
 
-def test_a_lost_quorum_may_be_rebuilt() -> None:
-    assert why_not_rebuild(LOST) is None
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> OutageHosts:
+    fake = OutageHosts(CONTEXT)
+    fake.lose_quorum()
+    monkeypatch.setattr("kbpg.operations.raft.read_wal_position", lambda _, host: fake.positions[host.name])
+    return fake
 
 
-def test_a_primary_in_failsafe_mode_prevents_a_rebuild_only_if_other_members_have_a_quorum() -> None:
-    serving = replace(LOST, leaders=("db-1",), failsafe=True)
-    assert why_not_rebuild(serving) is None
-    assert "nothing to rebuild" in str(why_not_rebuild(replace(serving, consensus=consensus())))
+def read_state(cluster: OutageHosts, *without: str, started: str = "") -> BeforeRebuild:
+    return replace(Rebuild(cluster.runtime(), without).read_state(), started=started)
+
+
+def refusal(cluster: OutageHosts, *without: str, started: str = "") -> str:
+    """Return the message, the details and the hint; "" if the rebuild is allowed."""
+    error = why_not_rebuild(read_state(cluster, *without, started=started))
+    return "\n".join((error.message, *error.detail, error.hint or "")) if error else ""
+
+
+def regain_quorum(cluster: OutageHosts) -> None:
+    cluster.set_members(has_quorum=True, leader=MEMBER.leader)
+
+
+def test_a_lost_quorum_may_be_rebuilt(cluster: OutageHosts) -> None:
+    assert refusal(cluster) == ""
+    regain_quorum(cluster)
+    assert refusal(cluster).startswith("cannot rebuild Raft: it has a quorum")
+
+
+def test_a_running_primary_prevents_a_rebuild(cluster: OutageHosts) -> None:
+    cluster.set_status("db-1", role="primary")
+    assert "db-1 is running as the primary" in refusal(cluster)
+
+
+def test_a_primary_in_failsafe_mode_prevents_a_rebuild_only_if_other_members_have_a_quorum(
+    cluster: OutageHosts,
+) -> None:
+    cluster.set_status("db-1", role="primary", failsafe=True)
+    assert refusal(cluster) == ""
+    regain_quorum(cluster)
+    assert "it has a quorum" in refusal(cluster)
+
+
+def test_a_primary_in_failsafe_mode_is_stopped_so_it_does_not_replace_consent(cluster: OutageHosts) -> None:
+    cluster.set_status("db-1", role="primary", failsafe=True)
+    cluster.set_positions({"db-2": EMPTY})
+    assert refusal(cluster).endswith("--without db-2")
+
+
+@pytest.mark.parametrize("status", ["exited", None])
+def test_a_stopped_node_is_to_be_started_first(cluster: OutageHosts, status: str | None) -> None:
+    cluster.stop_patroni("db-2", status)
+    assert "is not running on db-2" in refusal(cluster)
+    assert refusal(cluster).endswith("kbpg apply-all --host db-2")
+
+
+def test_a_missing_container_does_not_block_the_only_way_out(cluster: OutageHosts) -> None:
+    """db-1 is lost, Raft's data is lost on the others, and db-2 has no container."""
+    cluster.disconnect("db-1")
+    cluster.stop_patroni("db-2", None)
+    cluster.stop_patroni("db-3")
+    for name in ("db-2", "db-3"):
+        cluster.set_member_data(name, exists=False)
+    assert refusal(cluster, "db-1") == ""
 
 
 @pytest.mark.parametrize(
-    ("change", "reason"),
+    ("positions", "reason"),
     [
-        ({"consensus": consensus()}, "there is nothing to rebuild"),
-        ({"leaders": ("db-1",)}, "db-1 is running as the primary"),
-        ({"lost": ("db-3",)}, "db-3 is unreachable, and its data may be the most advanced"),
-        ({"states": {**LOST.states, "db-2": "exited"}}, "is not running on db-2: start it first"),
-        ({"states": {**LOST.states, "db-2": "missing"}}, "is not running on db-2: start it first"),
-        ({"positions": dict.fromkeys(DATABASES, "cannot be read")}, "could not read the data of any node"),
-        ({"positions": {**LOST.positions, "db-2": WalPosition(2, 9, "8")}}, "different system identifiers"),
-        ({"recorded": {**LOST.recorded, "db-2": "8"}}, "different system identifiers"),
-        (
-            {"positions": {**LOST.positions, "db-2": "no pg_control"}},
-            "db-2: no pg_control; that data may be the most",
-        ),
-        ({"started": "20261123T135809Z", "leaders": ("db-1", "db-2")}, "db-1 and db-2 are both primaries"),
+        (dict.fromkeys(DATABASES, "cannot be read"), "no node has readable data"),
+        ({"db-2": WalPosition(2, 9, "8")}, "different system identifiers"),
     ],
 )
-def test_a_rebuild_is_refused(change: dict[str, Any], reason: str) -> None:
-    assert reason in (why_not_rebuild(replace(LOST, **change)) or "")
+def test_a_rebuild_needs_the_data_of_one_cluster(cluster: OutageHosts, positions, reason: str) -> None:
+    cluster.set_positions(positions)
+    assert reason in refusal(cluster)
 
 
-def test_unreachable_host_can_be_excluded_with_without() -> None:
-    assert why_not_rebuild(replace(LOST, lost=("db-3",), without=("db-3",))) is None
+def test_the_record_of_another_cluster_prevents_a_rebuild(cluster: OutageHosts) -> None:
+    cluster.record_identifier("8", "db-2")
+    assert "different system identifiers" in refusal(cluster)
 
 
-GONE = replace(
-    LOST,
-    lost=("db-1", "db-2"),
-    without=("db-1", "db-2"),
-    states={"db-3": "running"},
-    positions={"db-3": WalPosition(2, 100, "7")},
-)
-"""Only db-3 is on this side of a partition. The others may have a primary on theirs."""
+@pytest.mark.parametrize("problem", [UNREACHABLE, "no pg_control"])
+def test_node_with_an_unknown_position_must_be_excluded_explicitly(
+    cluster: OutageHosts, problem: str
+) -> None:
+    cluster.set_positions({"db-2": problem})
+    assert "db-2 may have commits that the other nodes lack" in refusal(cluster)
+    assert f"db-2: {problem}" in refusal(cluster)
+    assert refusal(cluster).endswith("kbpg consensus rebuild --without db-2")
+    assert refusal(cluster, "db-1") != ""
+    assert refusal(cluster, "db-2") == ""
+    assert read_state(cluster, "db-2").excluded_with_unknown_position == ("db-2",)
 
 
-def test_excluded_host_that_haproxy_reports_up_blocks_the_rebuild() -> None:
-    dead = replace(GONE, has_up={"p-1": frozenset(), "p-2": frozenset({"db-3"})})
-    assert why_not_rebuild(dead) is None
-    alive = (
-        why_not_rebuild(replace(GONE, has_up={"p-1": frozenset(), "p-2": frozenset({"db-1", "db-3"})})) or ""
-    )
-    assert alive.startswith("HAProxy on p-2 reports db-1 as up, so it is running and may be the primary")
-    assert "power the host off" in alive
+CUT_OFF = ("db-1", "db-2")
+"""Only db-3 is on this side of a partition. These may have a primary on theirs."""
 
 
-@pytest.mark.parametrize("sender", ["db-1", "db-2", ""])
-def test_streaming_from_an_unreachable_primary_blocks_the_rebuild(sender: str) -> None:
-    why = why_not_rebuild(replace(GONE, streams_from={"db-3": sender})) or ""
-    assert why.startswith("db-3 is streaming from a primary that kbpg cannot reach")
+def test_excluded_host_that_haproxy_reports_up_blocks_the_rebuild(cluster: OutageHosts) -> None:
+    cluster.disconnect(*CUT_OFF)
+    cluster.report_up("px-1")
+    cluster.report_up("px-2", "db-3")
+    assert refusal(cluster, *CUT_OFF) == ""
+    cluster.report_up("px-2", "db-1", "db-3")
+    why = refusal(cluster, *CUT_OFF)
+    assert "HAProxy on px-2 reports db-1 as up, so it is running and may be the primary" in why
+    assert "power it off" in why
+
+
+@pytest.mark.parametrize("sender", ["192.0.2.1", "192.0.2.2", None])
+def test_streaming_from_an_unreachable_primary_blocks_the_rebuild(
+    cluster: OutageHosts, sender: str | None
+) -> None:
+    cluster.disconnect(*CUT_OFF)
+    cluster.stream("db-3", sender)
+    why = refusal(cluster, *CUT_OFF)
+    assert "db-3 is streaming from a primary that kbpg cannot reach" in why
     assert "wal_receiver_timeout" in why
 
 
-def test_primary_that_can_be_stopped_does_not_block_the_rebuild() -> None:
+@pytest.mark.parametrize("accepts_login", [False, True], ids=["no login", "login"])
+def test_primary_that_can_be_stopped_does_not_block_the_rebuild(
+    cluster: OutageHosts, accepts_login: bool
+) -> None:
     """Its Patroni is unresponsive, so no node reports it as the primary. It is stopped like the others."""
-    two = replace(LOST, lost=("db-1",), without=("db-1",), states={"db-2": "running", "db-3": "running"})
-    assert why_not_rebuild(replace(two, streams_from={"db-3": "db-2"})) is None
-    assert why_not_rebuild(replace(LOST, streams_from={"db-3": ""})) is None
+    cluster.disconnect("db-1")
+    cluster.hang_patroni("db-2")
+    cluster.stream("db-3", "192.0.2.2")
+    if accepts_login:
+        cluster.accept_writes("db-2")
+    assert refusal(cluster, "db-1") == ""
 
 
-def test_host_with_unresponsive_docker_blocks_the_rebuild_if_haproxy_reports_it_up() -> None:
-    seen = replace(
-        LOST,
-        consensus=Consensus(MEMBERS, {**LOST.consensus.seen, "db-2": "no answer"}),
-        positions={**LOST.positions, "db-2": "cannot be read"},
-        states={**LOST.states, "db-2": "unknown"},
-        without=("db-2",),
-        has_up={"p-1": frozenset({"db-2"})},
-    )
-    assert "reports db-2 as up" in (why_not_rebuild(seen) or "")
-    assert why_not_rebuild(replace(seen, has_up={"p-1": frozenset({"db-1"})})) is None
+def test_an_unknown_sender_does_not_block_the_rebuild_if_all_nodes_can_be_stopped(
+    cluster: OutageHosts,
+) -> None:
+    cluster.stream("db-3", None)
+    assert refusal(cluster) == ""
 
 
-def test_rebuild_with_a_new_primary_finishes_although_an_excluded_host_is_up() -> None:
-    left = replace(GONE, started="20261123T135809Z", has_up={"p-1": frozenset({"db-1"})})
-    assert "reports db-1 as up" in (why_not_rebuild(left) or "")
-    assert why_not_rebuild(replace(left, leaders=("db-3",), consensus=consensus())) is None
+def test_host_with_unresponsive_docker_blocks_the_rebuild_if_haproxy_reports_it_up(
+    cluster: OutageHosts,
+) -> None:
+    cluster.hang_docker("db-2")
+    cluster.report_up("px-1", "db-2")
+    assert "reports db-2 as up" in refusal(cluster, "db-2")
+    cluster.report_up("px-1", "db-1")
+    assert refusal(cluster, "db-2") == ""
 
 
-def test_node_with_unreadable_data_must_be_excluded_explicitly() -> None:
-    seen = replace(LOST, positions={**LOST.positions, "db-2": "no pg_control"}, without=("db-2",))
-    assert why_not_rebuild(seen) is None
-    assert seen.excluded_with_unknown_position == ("db-2",)
-    assert why_not_rebuild(replace(seen, without=("db-1",))) is not None
+def test_rebuild_with_a_new_primary_finishes_although_an_excluded_host_is_up(cluster: OutageHosts) -> None:
+    cluster.disconnect(*CUT_OFF)
+    cluster.report_up("px-1", "db-1")
+    assert "reports db-1 as up" in refusal(cluster, *CUT_OFF, started=STARTED)
+    cluster.set_status("db-3", role="primary")
+    regain_quorum(cluster)
+    assert refusal(cluster, *CUT_OFF, started=STARTED) == ""
 
 
-def test_a_node_without_data_is_not_more_advanced() -> None:
-    assert why_not_rebuild(replace(LOST, positions={**LOST.positions, "db-2": NO_DATA})) is None
+def test_a_node_without_data_is_not_more_advanced(cluster: OutageHosts) -> None:
+    cluster.set_positions({"db-2": NO_DATA})
+    assert refusal(cluster) == ""
 
 
-def test_excluded_empty_host_needs_no_container() -> None:
-    seen = replace(
-        LOST, positions={**LOST.positions, "db-2": NO_DATA}, states={**LOST.states, "db-2": "missing"}
-    )
-    assert "is not running on db-2" in (why_not_rebuild(seen) or "")
-    assert why_not_rebuild(replace(seen, without=("db-2",))) is None
-    assert replace(seen, without=("db-2",)).excluded_without_container == ("db-2",)
+def test_excluded_empty_host_needs_no_container(cluster: OutageHosts) -> None:
+    cluster.set_positions({"db-2": NO_DATA})
+    cluster.stop_patroni("db-2", None)
+    assert refusal(cluster, "db-2") == ""
+    assert read_state(cluster, "db-2").excluded_without_container == ("db-2",)
 
 
-def test_host_with_unresponsive_docker_can_be_excluded_only_if_its_raft_is_down() -> None:
-    seen = replace(
-        LOST,
-        consensus=Consensus(MEMBERS, {**LOST.consensus.seen, "db-2": "no answer"}),
-        positions={**LOST.positions, "db-2": "cannot be read"},
-        states={**LOST.states, "db-2": "unknown"},
-    )
-    assert "Docker on db-2 is not responding, so patroni cannot be stopped there" in (
-        why_not_rebuild(seen) or ""
-    )
-    left_out = replace(seen, without=("db-2",))
-    assert why_not_rebuild(left_out) is None
-    assert left_out.excluded_without_container == ("db-2",)
-    alive = why_not_rebuild(replace(left_out, consensus=LOST.consensus)) or ""
-    assert alive.startswith("Raft on db-2 is still running")
+def test_host_with_unresponsive_docker_can_be_excluded_only_if_its_raft_is_down(cluster: OutageHosts) -> None:
+    cluster.hang_docker("db-2")
+    assert "Docker on db-2 is not responding, so patroni cannot be stopped there" in refusal(cluster)
+    assert refusal(cluster, "db-2") == ""
+    assert read_state(cluster, "db-2").excluded_without_container == ("db-2",)
+    cluster.put("db-2", cluster.store.status_fact(), member("db-2", quorum=False))
+    assert "Raft on db-2 is still running" in refusal(cluster, "db-2")
 
 
-def test_two_primaries_do_not_count_as_a_nearly_finished_rebuild() -> None:
-    left = replace(LOST, started="20261123T135809Z", leaders=("db-1", "db-2"), consensus=consensus())
-    assert not left.only_joins_remain
+def test_two_primaries_do_not_count_as_a_nearly_finished_rebuild(cluster: OutageHosts) -> None:
+    cluster.set_status("db-1", role="primary")
+    cluster.set_status("db-2", role="primary")
+    regain_quorum(cluster)
+    assert not read_state(cluster, started=STARTED).only_joins_remain
+    assert "db-1 and db-2 are both primaries" in refusal(cluster, started=STARTED)
 
 
-def test_interrupted_rebuild_can_resume() -> None:
-    """Its containers are stopped, or its first node is already the primary. Neither may block the resumed rebuild."""
-    left = replace(LOST, started="20261123T135809Z", states=dict.fromkeys(DATABASES, "exited"))
-    assert why_not_rebuild(left) is None
-    assert not left.only_joins_remain
-    leading = replace(left, leaders=("db-1",), consensus=consensus())
-    assert why_not_rebuild(leading) is None
-    assert leading.only_joins_remain
+def test_interrupted_rebuild_can_resume_with_stopped_containers(cluster: OutageHosts) -> None:
+    for name in DATABASES:
+        cluster.stop_patroni(name)
+    assert refusal(cluster, started=STARTED) == ""
+    assert not read_state(cluster, started=STARTED).only_joins_remain
 
 
-def test_restarting_container_does_not_block_the_rebuild() -> None:
-    assert why_not_rebuild(replace(LOST, states={**LOST.states, "db-1": "restarting"})) is None
+def test_interrupted_rebuild_can_resume_with_its_new_primary(cluster: OutageHosts) -> None:
+    cluster.set_status("db-1", role="primary")
+    cluster.stop_patroni("db-2")
+    cluster.stop_patroni("db-3")
+    regain_quorum(cluster)
+    assert refusal(cluster, started=STARTED) == ""
+    assert read_state(cluster, started=STARTED).only_joins_remain
+
+
+def test_restarting_container_does_not_block_the_rebuild(cluster: OutageHosts) -> None:
+    cluster.stop_patroni("db-1", "restarting")
+    assert refusal(cluster) == ""
 
 
 def test_seed_configuration_differs_only_in_its_partners() -> None:

@@ -21,6 +21,7 @@ from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.console import to_plain_text
 from kbpg.cli.recovering import consensus as raft_commands
 from kbpg.cli.session import Session
+from kbpg.cluster.outage.state import Data, Node, Outage, Store, WalPosition
 from kbpg.common.errors import HostError, Refused
 from kbpg.engine.context import SiblingCluster
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown
@@ -45,7 +46,6 @@ from kbpg.services.patroni import NodeFact, NodeStatus, StreamingReplica
 from kbpg.services.quorum import Consensus, ConsensusMember
 from kbpg.services.raft import RaftFact
 from kbpg.services.sql_facts import RowsFact
-from kbpg.steps.resources.wal_position import NO_DATA, WalPosition
 
 CONTEXT = context()
 PATHS = host_paths(CONTEXT)
@@ -125,13 +125,14 @@ class Cluster:
         knowledge = FactStore()
 
         def look(wanted: Mapping[str, Sequence[Fact[object]]]) -> None:
-            for name in wanted:
+            for name in wanted.keys() & connected.keys():
                 knowledge.put(name, self._seen(name))
 
         proxies = {name: FakeHost(name, "192.0.2.11") for name in self.proxies}
+        connected = {name: host for name, host in (self.hosts | proxies).items() if name not in self.gone}
         return Runtime(
             "cluster",
-            {name: host for name, host in (self.hosts | proxies).items() if name not in self.gone},
+            connected,
             FakeHost("c"),
             CONTEXT,
             Facts(knowledge, "cluster"),
@@ -149,7 +150,9 @@ class Cluster:
         return {
             NodeFact(8008).key: self._node(name) if up else NotKnown("no answer"),
             RaftFact(7000, CREDENTIALS.raft_password).key: self._raft(name) if up else NotKnown("no answer"),
-            DataFact(PATHS.data_mount).key: self.data.get(name, DataState(PATHS.pgdata, present=True)),
+            DataFact(PATHS.data_mount).key: self.data.get(
+                name, DataState(PATHS.pgdata, True, system_identifier="7")
+            ),
             DB_CONTAINERS.key: NotKnown("no answer") if name == self.mute else dict(host.containers),
             FileFact(NOTE).key: FileState("0:0", 0o600, "", note.content.decode()) if note else None,
             FileFact(f"{PATHS.base}/kbpg/cluster.json").key: RECORD if name in self.recorded else None,
@@ -169,7 +172,10 @@ class Cluster:
         return ConsensusMember(MEMBERS[self.leader], True, 1, 9, 9, partners, MEMBERS[name], "follower")
 
 
-LOST = BeforeRebuild(Consensus(MEMBERS, {}), (), POSITIONS, dict.fromkeys(DATABASES, "running"), {})
+NODES = tuple(Node(name, Data.READABLE, position=position) for name, position in POSITIONS.items())
+LOST = BeforeRebuild(
+    Outage(NODES, Store.NO_QUORUM), Consensus(MEMBERS, {}), dict.fromkeys(DATABASES, "running"), {}
+)
 
 
 @pytest.fixture
@@ -272,8 +278,9 @@ def test_unreadable_data_after_the_stop_aborts_and_restarts_the_containers(
 ) -> None:
     unreadable(monkeypatch, "db-2")
     monkeypatch.setattr(cluster, "_start", lambda host: None)  # with the partners that they had
-    with pytest.raises(Refused, match="cannot rebuild Raft: db-2: could not read its WAL position") as caught:
+    with pytest.raises(Refused, match="db-2 may have commits that the other nodes lack") as caught:
         Rebuild(cluster.runtime()).run(LOST)
+    assert "db-2: could not read its WAL position: no pg_control" in caught.value.detail
     assert "no Raft directory was moved; started again: db-1, db-2, db-3" in caught.value.detail
     words = [what for _, what in cluster.journal]
     assert words == ["docker stop"] * 3 + ["docker start", "rm"] * 3
@@ -295,8 +302,8 @@ def test_excluded_node_stays_stopped_and_the_next_best_becomes_primary(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     unreadable(monkeypatch, "db-2")
-    before = replace(LOST, positions={**POSITIONS, "db-2": "no pg_control"}, without=("db-2",))
-    assert Rebuild(cluster.runtime(), ("db-2",)).run(before) == "db-3"
+    rebuild = Rebuild(cluster.runtime(), ("db-2",))
+    assert rebuild.run(rebuild.read_state()) == "db-3"
     assert cluster.joined == ["db-1"]
     assert ("db-2", "docker stop") in cluster.journal
 
@@ -306,7 +313,7 @@ def test_node_that_never_had_data_does_not_block_the_rebuild(
 ) -> None:
     unreadable(monkeypatch, "db-1")
     cluster.data["db-1"] = DataState(PATHS.pgdata, present=False)
-    assert Rebuild(cluster.runtime()).read_state().positions["db-1"] == NO_DATA
+    assert Rebuild(cluster.runtime()).read_state().outage.node("db-1").data is Data.NOT_CREATED
     assert Rebuild(cluster.runtime()).run(LOST) == "db-2"
     assert cluster.joined == ["db-1", "db-3"]
 
@@ -316,8 +323,8 @@ def test_node_with_missing_data_must_be_given_up(cluster: Cluster, has_files: bo
     cluster.recorded = tuple(name for name in DATABASES if has_files or name != "db-2")
     cluster.data["db-2"] = DataState(PATHS.pgdata, present=False)
     cluster.hosts["db-2"].containers["patroni"]["State"]["Status"] = "exited"
-    assert raft.why_not_rebuild(Rebuild(cluster.runtime()).read_state()).endswith(
-        "proceed with --without db-2"
+    assert raft.why_not_rebuild(Rebuild(cluster.runtime()).read_state()).hint.endswith(
+        "kbpg consensus rebuild --without db-2"
     )
 
     rebuild = Rebuild(cluster.runtime(), ("db-2",))
@@ -333,8 +340,8 @@ def test_host_with_unresponsive_docker_is_reported_and_can_be_excluded(cluster: 
     cluster.mute = "db-3"
     seen = Rebuild(cluster.runtime()).read_state()
     assert seen.states == {"db-1": "running", "db-2": "running", "db-3": "unknown"}
-    assert seen.positions["db-3"] == "could not read its WAL position: Docker is not responding"
-    assert "--without db-3" in (why_not_rebuild(seen) or "")
+    assert seen.outage.node("db-3").problem == "could not read its WAL position: Docker is not responding"
+    assert "--without db-3" in why_not_rebuild(seen).message
     work = Rebuild(cluster.runtime(), ("db-3",))
     before = work.read_state()
     assert why_not_rebuild(before) is None
@@ -376,7 +383,7 @@ def test_quorum_restored_before_confirmation_refuses_the_rebuild(
     def back() -> None:
         cluster.leader, cluster.joined = "db-1", ["db-2", "db-3"]
 
-    with pytest.raises(Refused, match=r"Raft has a quorum on .*: there is nothing to rebuild"):
+    with pytest.raises(Refused, match="cannot rebuild Raft: it has a quorum"):
         ordered(cluster, monkeypatch, back)
     assert cluster.journal == []
 
@@ -408,34 +415,26 @@ def cut_off(cluster: Cluster, **seen: Any) -> BeforeRebuild:
 def test_proxies_are_asked_whether_excluded_hosts_are_up(cluster: Cluster) -> None:
     proxy, other = CONTEXT.proxy_names
     before = cut_off(cluster, proxies={proxy: frozenset({"db-1", "db-2"}), other: None})
-    assert before.has_up == {proxy: frozenset({"db-1", "db-2"})}
-    assert f"HAProxy on {proxy} reports db-1 as up" in (why_not_rebuild(before) or "")
+    assert f"HAProxy on {proxy} reports db-1 as up" in why_not_rebuild(before).message
     before = cut_off(cluster, proxies={proxy: frozenset(), other: frozenset()})
     assert why_not_rebuild(before) is None
     shown = to_plain_text(raft_commands.format_rebuild_plan(before))
-    assert (
-        f"HAProxy on {proxy}, {other} was asked whether db-1, db-2 is up; kbpg has no other way to check"
-        in shown
-    )
-    assert "db-1, db-2 must be powered off: a primary still running there" in shown
+    assert "db-1, db-2 must stay powered off, which kbpg cannot verify" in shown
 
 
 @pytest.mark.parametrize("proxies", [{}, dict.fromkeys(CONTEXT.proxy_names)])
 def test_plan_warns_if_no_proxy_responds(cluster: Cluster, proxies: dict[str, None]) -> None:
     before = cut_off(cluster, proxies=proxies)
     assert why_not_rebuild(before) is None
-    assert "could not ask any proxy whether db-1, db-2 is up" in to_plain_text(
+    assert "db-1, db-2 must stay powered off, which kbpg cannot verify" in to_plain_text(
         raft_commands.format_rebuild_plan(before)
     )
 
 
-@pytest.mark.parametrize(("address", "sender"), [("192.0.2.1", "db-1"), ("198.51.100.1", "")])
-def test_replica_that_is_still_streaming_blocks_the_rebuild(
-    cluster: Cluster, address: str, sender: str
-) -> None:
+@pytest.mark.parametrize("address", ["192.0.2.1", "198.51.100.1"])
+def test_replica_that_is_still_streaming_blocks_the_rebuild(cluster: Cluster, address: str) -> None:
     before = cut_off(cluster, senders={"db-3": address})
-    assert before.streams_from == {"db-3": sender}
-    assert "db-3 is streaming from a primary that kbpg cannot reach" in (why_not_rebuild(before) or "")
+    assert "db-3 is streaming from a primary that kbpg cannot reach" in why_not_rebuild(before).message
 
 
 def test_plan_requires_no_power_off_if_all_hosts_are_reachable(cluster: Cluster) -> None:
@@ -460,4 +459,5 @@ def test_the_other_version_of_an_upgrade_joins_last_with_an_empty_log(cluster: C
 
 def test_a_lost_host_of_the_other_version_must_be_excluded(cluster: Cluster) -> None:
     cluster.gone = ("db-2",)
-    assert "--without db-2" in str(why_not_rebuild(Rebuild(during_upgrade(cluster)).read_state()))
+    assert why_not_rebuild(Rebuild(during_upgrade(cluster)).read_state()).hint.endswith("--without db-2")
+    assert why_not_rebuild(Rebuild(during_upgrade(cluster), ("db-2",)).read_state()) is None

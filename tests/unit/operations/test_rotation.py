@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -22,7 +23,7 @@ from kbpg.operations.password_rotation import PasswordRotationPhase
 from kbpg.services.layout import POOLER_USER
 from kbpg.steps import s02_patroni
 from kbpg.steps.rotation import ALL_ROTATION_STEPS, APPLICATIONS_STEP, DB_HOST_PASSWORDS_STEP
-from kbpg.steps.selection import select_stages
+from kbpg.steps.selection import StageId, select_stages
 
 pytestmark = pytest.mark.slow
 
@@ -330,6 +331,11 @@ def test_write_canary_does_not_run_while_clients_are_paused(
     assert not any(tried)
 
 
+PASSWORD_CHECK = replace(
+    ALL_STEPS[2], stages=lambda context: select_stages(ALL_STEPS[2].stages(context), [StageId.RAFT_PASSWORD])
+)
+
+
 def test_outdated_file_does_not_overwrite_the_raft_password(scenario: Scenario) -> None:
     used = dict(scenario.rafts)
     text = scenario.path.read_text()
@@ -337,12 +343,12 @@ def test_outdated_file_does_not_overwrite_the_raft_password(scenario: Scenario) 
         "\n".join(s for s in text.splitlines() if "RAFT_PASS" not in s) + "\nRAFT_PASS=of-an-older-copy\n"
     )
     context, _ = read_context(scenario.options, credentials_exist=True)
-    unmet = scenario.run(context).unmet_requirements([ALL_STEPS[2]])
+    unmet = scenario.run(context).unmet_requirements([PASSWORD_CHECK])
     assert [(each.place, each.resource) for each in unmet] == [(name, "raft:password") for name in DATABASES]
     assert "remove the RAFT_PASS=… line" in unmet[0].lines[1]
     scenario.path.write_text(text)
     context, _ = read_context(scenario.options, credentials_exist=True)
-    assert not scenario.run(context).unmet_requirements([ALL_STEPS[2]])
+    assert not scenario.run(context).unmet_requirements([PASSWORD_CHECK])
     assert scenario.rafts == used
 
 
@@ -352,4 +358,6 @@ def test_a_minority_with_another_raft_password_may_be_repaired(scenario, odd, re
     for name in odd:
         file = scenario.hosts[name].files["/opt/keybuzz/patroni/secrets.yml"]
         file.content = file.content.replace(context.credentials.raft_password.reveal().encode(), b"another")
-    assert [each.place for each in scenario.run(context).unmet_requirements([ALL_STEPS[2]])] == list(refused)
+    assert [each.place for each in scenario.run(context).unmet_requirements([PASSWORD_CHECK])] == list(
+        refused
+    )

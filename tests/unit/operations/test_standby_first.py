@@ -10,7 +10,7 @@ from kbpg.steps.selection import StageId
 
 def test_its_first_steps_change_the_nodes_but_nothing_inside_postgresql():
     titles = {stage.title for step in steps_before_source(ALL_STEPS) for stage in step.stages(context())}
-    assert {StageId.NOT_PAUSED, StageId.NODES, StageId.RESTARTS} <= titles
+    assert {"not paused", StageId.NODES, StageId.RESTARTS} <= titles
     assert not {StageId.SUPERUSER, StageId.ROLES, "locked roles"} & titles
 
 

@@ -8,8 +8,10 @@ from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.health_scenario import Scenario
+from tests.fakes.outage_hosts import EMPTY, OutageHosts
 from tests.fakes.small_cluster import DATABASES, context, looking
 
+from kbpg.cluster.outage.state import WalPosition
 from kbpg.cluster.patroni_change import STORE_MARGIN
 from kbpg.common.errors import Refused
 from kbpg.engine.transport.host import Output
@@ -25,7 +27,6 @@ from kbpg.services.patroni import ConfigFact, NoConfiguration, NodeFact
 from kbpg.services.quorum import ConsensusMember
 from kbpg.steps.node import cluster_healthy_probe
 from kbpg.steps.resources.first_primary import StoreRebuildPhase
-from kbpg.steps.resources.wal_position import WalPosition
 
 CONFIG = ConfigFact(8008)
 CONTEXT = context("consensus: etcd\n")
@@ -128,9 +129,33 @@ def test_a_working_store_is_not_rebuilt(cluster):
 
 def test_an_unreachable_host_prevents_the_rebuild(cluster):
     del cluster.hosts["db-2"]
-    with pytest.raises(Refused, match="db-2 is unreachable, and its data may be the most advanced"):
+    with pytest.raises(Refused, match="db-2 may have commits that the other nodes lack") as caught:
         cluster.rebuild()
+    assert caught.value.hint.startswith("bring db-2 back")
+    assert caught.value.hint.endswith("kbpg consensus rebuild --without db-2")
     assert not any(host.journal for host in cluster.hosts.values())
+
+
+@pytest.fixture
+def outage(monkeypatch, clock):
+    fake = OutageHosts(CONTEXT)
+    fake.lose_quorum()
+    monkeypatch.setattr("kbpg.operations.raft.read_wal_position", lambda _, host: fake.positions[host.name])
+    monkeypatch.setattr("kbpg.steps.resources.first_primary.read_wal_positions", lambda _: fake.positions)
+    return fake
+
+
+def test_an_excluded_host_that_is_still_up_prevents_the_rebuild(outage):
+    outage.disconnect("db-1")
+    assert store_operations(outage.runtime()).plan_rebuild(("db-1",)).primary == "db-2"
+    outage.report_up("px-1", "db-1")
+    with pytest.raises(Refused, match="HAProxy on px-1 reports db-1 as up"):
+        store_operations(outage.runtime()).plan_rebuild(("db-1",))
+
+
+def test_the_only_node_with_data_needs_no_readable_position(outage):
+    outage.set_positions({"db-1": EMPTY, "db-2": EMPTY, "db-3": "could not read its WAL position: timed out"})
+    assert store_operations(outage.runtime()).plan_rebuild(("db-1", "db-2")).primary == "db-3"
 
 
 def test_no_member_is_created_on_a_host_that_lacks_its_data_and_files(monkeypatch):

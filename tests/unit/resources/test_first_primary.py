@@ -5,8 +5,10 @@ from dataclasses import replace
 import pytest
 from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeHost
+from tests.fakes.outage_hosts import UNMOUNTED, OutageHosts
 from tests.fakes.small_cluster import DATABASES, context, hosts, knowing, looking
 
+from kbpg.cluster.outage.state import WalPosition
 from kbpg.common.errors import Refused
 from kbpg.engine.context import SiblingCluster
 from kbpg.engine.facts import NotKnown
@@ -17,17 +19,16 @@ from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.external_etcd import key_prefix
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.layout import host_paths
-from kbpg.services.missing_data import MissingData
 from kbpg.services.node_roles import patroni_config_fact
 from kbpg.services.patroni import ConfigFact, NoConfiguration, NodeFact, NodeStatus
 from kbpg.services.quorum import ConsensusMember
+from kbpg.services.store_loss import StoreInspector
 from kbpg.steps.resources import first_primary
-from kbpg.steps.resources.wal_position import NO_DATA, WalPosition
+from kbpg.steps.resources.wal_position import NO_DATA
 
 PRIMARY = NodeStatus("running", "primary", 1, "4", "7", False, False, False, ())
 BEHIND, AHEAD = WalPosition(2, 10, "7"), WalPosition(2, 20, "7")
 NODE, DOWN = NodeFact(8008).key, "host is unreachable"
-MISSING = MissingData("/data is in /etc/fstab but not mounted", "ssh db mount /data")
 ETCD = context("consensus: etcd\n")
 CHOICE_FILE = host_paths(ETCD).first_primary_file
 HAS_KEYS = {"quorum": True, "empty": False, "unreported": None}
@@ -71,7 +72,7 @@ def store_facts(given, states):
 )
 def test_loss(store, states, problem):
     given = context(f"consensus: {store}\n")
-    loss = first_primary.StoreInspector(given).find_loss(knowing(store_facts(given, states), "cluster"))
+    loss = StoreInspector(given).find_loss(knowing(store_facts(given, states), "cluster"))
     assert str(loss or "").removeprefix(f"{consensus_store(given).title} ") == problem
 
 
@@ -83,14 +84,14 @@ def test_loss(store, states, problem):
 def test_patroni_is_queried_if_the_members_do_not_report_their_keys(config, empty):
     known = store_facts(ETCD, "unreported unreported unreported")
     known["db-1"][ConfigFact(8008).key] = config
-    assert bool(first_primary.StoreInspector(ETCD).find_loss(knowing(known, "cluster"))) is empty
+    assert bool(StoreInspector(ETCD).find_loss(knowing(known, "cluster"))) is empty
 
 
 def test_a_responding_member_is_not_lost_although_its_directory_is_missing():
     known = store_facts(ETCD, "lost lost lost")
     for answers in known.values():
         answers[consensus_store(ETCD).status_fact().key] = ConsensusMember(None, False, 1, 1, 1, {})
-    assert first_primary.StoreInspector(ETCD).find_loss(knowing(known, "cluster")) is None
+    assert StoreInspector(ETCD).find_loss(knowing(known, "cluster")) is None
 
 
 @pytest.mark.parametrize(
@@ -131,18 +132,25 @@ def test_a_limit_must_include_the_chosen_node_and_every_member_to_reset(states, 
 
 def test_only_a_reset_needs_every_host():
     assert fix("down empty empty", ["db-2"]) == ["db-2"]
-    with pytest.raises(Refused, match="db-1 may have commits"):
+    with pytest.raises(Refused, match="cannot be rebuilt while a db host is unreachable") as caught:
         fix("down lost lost")
+    assert caught.value.hint.startswith("bring db-1 back")
+    assert caught.value.hint.endswith("kbpg consensus rebuild --without db-1")
 
 
 @pytest.fixture
 def choose(monkeypatch):
-    def run(*positions, primaries=(), without=()):
-        found = dict(zip(DATABASES, positions, strict=True))
-        monkeypatch.setattr(first_primary, "read_wal_positions", lambda runtime: found)
-        connected = hosts([name for name in found if found[name] != DOWN])
-        runtime = looking(connected, context(), lambda name: {NODE: PRIMARY} if name in primaries else {})
-        return first_primary.choose_first_primary(runtime, without)
+    def run(*positions, primaries=(), without=(), writable=()):
+        cluster = OutageHosts()
+        cluster.set_members(has_keys=False)
+        cluster.set_positions(dict(zip(DATABASES, positions, strict=True)))
+        for name in primaries:
+            cluster.set_status(name, role="primary")
+        for name in writable:
+            cluster.hang_patroni(name)
+            cluster.accept_writes(name)
+        monkeypatch.setattr(first_primary, "read_wal_positions", lambda runtime: cluster.positions)
+        return first_primary.choose_first_primary(cluster.runtime(), without)
 
     return run
 
@@ -160,9 +168,7 @@ def test_the_running_primary_or_the_most_advanced_node_is_chosen(choose):
     ("positions", "primaries", "message"),
     [
         ((BEHIND, DOWN, AHEAD), (), "db-2 may have commits"),
-        ((NO_DATA, DOWN, NO_DATA), (), "db-2 may have commits"),
-        ((MISSING, MISSING, BEHIND), (), "db-1, db-2 may have commits"),
-        ((MISSING, NO_DATA, NO_DATA), (), "db-1 may have commits"),
+        ((UNMOUNTED, UNMOUNTED, BEHIND), (), "db-1, db-2 may have commits"),
         ((BEHIND, AHEAD, "could not read"), (), "db-3 may have commits"),
         ((BEHIND, BEHIND, WalPosition(9, 9, "8")), (), "different system identifiers"),
         ((AHEAD,) * 3, ("db-1", "db-2"), "both running as the primary"),
@@ -173,16 +179,39 @@ def test_no_node_is_chosen_if_another_may_be_ahead(choose, positions, primaries,
         choose(*positions, primaries=primaries)
 
 
+@pytest.mark.parametrize(
+    ("positions", "advice"),
+    [
+        ((NO_DATA, DOWN, NO_DATA), "bring db-2 back"),
+        ((UNMOUNTED, NO_DATA, NO_DATA), "mount the volume on db-1"),
+    ],
+)
+def test_no_empty_node_is_chosen_if_another_may_have_data(choose, positions, advice):
+    with pytest.raises(Refused, match="no node has readable data") as caught:
+        choose(*positions)
+    assert caught.value.hint.startswith(advice)
+
+
+@pytest.mark.parametrize(
+    ("positions", "at_risk"),
+    [(("could not read", BEHIND, AHEAD), "db-1"), ((AHEAD, UNMOUNTED, BEHIND), "db-2")],
+)
+def test_a_writable_node_without_patroni_does_not_replace_consent(choose, positions, at_risk):
+    with pytest.raises(Refused, match=f"{at_risk} may have commits"):
+        choose(*positions, writable=["db-1"])
+
+
 def test_missing_data_is_given_up_by_the_printed_options(choose):
     with pytest.raises(Refused) as caught:
-        choose(MISSING, MISSING, BEHIND, without=["db-1"])
-    assert caught.value.detail[-1] == "  ssh db mount /data"
+        choose(UNMOUNTED, UNMOUNTED, BEHIND, without=["db-1"])
+    assert caught.value.detail[-2] == "db-2: unlock the volume if it is encrypted, and mount it:"
+    assert "mount /data" in caught.value.detail[-1]
     assert caught.value.hint.endswith("kbpg consensus rebuild --without db-1 --without db-2")
-    assert choose(MISSING, MISSING, BEHIND, without=["db-1", "db-2"]) == "db-3"
-    assert choose(MISSING, MISSING, "could not read", without=["db-1", "db-2"]) == "db-3"
-    assert choose(MISSING, MISSING, BEHIND, primaries=["db-3"]) == "db-3"
+    assert choose(UNMOUNTED, UNMOUNTED, BEHIND, without=["db-1", "db-2"]) == "db-3"
+    assert choose(UNMOUNTED, UNMOUNTED, "could not read", without=["db-1", "db-2"]) == "db-3"
+    assert choose(UNMOUNTED, UNMOUNTED, BEHIND, primaries=["db-3"]) == "db-3"
     with pytest.raises(Refused, match="no node has readable data"):
-        choose(MISSING, MISSING, MISSING, without=DATABASES)
+        choose(UNMOUNTED, UNMOUNTED, UNMOUNTED, without=DATABASES)
 
 
 def test_no_node_is_chosen_while_the_inventory_lacks_a_db_host():

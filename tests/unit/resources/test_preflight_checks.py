@@ -10,7 +10,7 @@ from tests.fakes.certificates import placeholders
 
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.credentials.model import generate
-from kbpg.engine.compare import compare
+from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import Placed, Status
@@ -87,8 +87,8 @@ def healthy(host: Host) -> dict[str, Any]:
     }
 
 
-def lines(host: str, settings: str = "", **changed: dict[str, Any]) -> list[str]:
-    """Return the preflight messages for `host`. `changed` overrides facts by host (`db_1`) and key."""
+def run_preflight(host: str, settings: str = "", **changed: dict[str, Any]) -> Comparison:
+    """`changed` overrides facts by host (`db_1`) and key."""
     ctx = context(settings)
     knowledge = FactStore()
     for each in ctx.inventory.hosts:
@@ -97,12 +97,18 @@ def lines(host: str, settings: str = "", **changed: dict[str, Any]) -> list[str]
     resource = Preflight(ctx, ctx.inventory.host(host), host_requirements(ctx, ctx.inventory.host(host)))
     found = compare(Placed(host, resource), Facts(knowledge, host))
     assert found.status in (Status.OK, Status.DIFFERS)
-    return list(found.lines)
+    return found
+
+
+def lines(host: str, settings: str = "", **changed: dict[str, Any]) -> list[str]:
+    """Return the problems of `host`, without the notes of a preflight that passes."""
+    found = run_preflight(host, settings, **changed)
+    return list(found.lines) if found.status is Status.DIFFERS else []
 
 
 @pytest.mark.parametrize("host", ["db-1", "db-2", "px-1"])
 def test_healthy_hosts_have_no_problems(host: str) -> None:
-    assert lines(host) == []
+    assert run_preflight(host).lines == ()
 
 
 def test_all_problems_are_reported_together() -> None:
@@ -486,7 +492,10 @@ def test_foreign_data_is_reported_with_inspection_commands() -> None:
 
 def test_the_clusters_own_data_is_not_to_be_moved_away() -> None:
     assert "set cluster.name: shop" in "".join(lines("db-1", db_1={DATA: MINE, RECORD: record("shop")}))
-    assert "keep it" in "".join(lines("db-1", db_1={DATA: BROKEN, RECORD: record()}))
+    damaged = {DATA: BROKEN, RECORD: record()}
+    hint = lines("db-1", db_1=damaged)[-1]
+    assert "move it" not in hint
+    assert "the inventory has no backups to restore" in hint
 
 
 def test_data_outside_pgdata_points_to_the_preparation_for_adoption() -> None:

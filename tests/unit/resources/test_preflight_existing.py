@@ -7,7 +7,16 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from tests.unit.resources.test_preflight_checks import BASE, DATA, MINE, RECORD, context, lines, one, record
+from tests.unit.resources.test_preflight_checks import (
+    BASE,
+    DATA,
+    MINE,
+    RECORD,
+    context,
+    lines,
+    one,
+    record,
+)
 
 from kbpg.engine.facts import NotKnown
 from kbpg.services.docker import LABEL_SPEC
@@ -18,6 +27,7 @@ from kbpg.services.patroni import NodeFact, NodeStatus
 NODE = NodeFact(8008).key
 BORN: dict[str, Any] = {DATA: MINE, RECORD: record()}
 LEADER = NodeStatus("running", "primary", 1, "4.1.5", "111", False, False, False, ())
+RUNNING = {"State": {"Status": "running"}}
 SILENT = NotKnown("db-3 is not connected")
 
 
@@ -41,31 +51,41 @@ def test_enough_hosts_have_data(rest: dict[str, Any]) -> None:
     assert one("db-2", **rest) == ""
 
 
+NO_MAJORITY = "survivors: there is no primary, and db-1, db-2 have no usable data of the recorded cluster"
+
+
 @pytest.mark.parametrize(
     "node",
     [NotKnown("no answer"), replace(LEADER, role="replica"), replace(LEADER, system_identifier="222")],
     ids=["silent", "replica", "other-cluster"],
 )
 def test_two_empty_hosts_of_three_without_a_primary_are_refused(node: object) -> None:
-    for host in ("db-1", "db-2", "db-3"):
-        assert all_at(host, db_3=BORN, db_1={NODE: node}) == [
-            "survivors: there is no primary, and db-1, db-2 have no data of the recorded cluster "
-            "(system identifier 111): a majority of the db hosts must have it",
-            "hint: bring back the hosts with the data, or run `kbpg consensus rebuild --without db-1 --without db-2` "
-            "and then kbpg again to clone the empty hosts",
-        ]
+    for host in ("db-1", "db-2"):
+        said = all_at(host, db_3=BORN, db_1={NODE: node})
+        assert said[:1] == [NO_MAJORITY]
+        assert said[-1].endswith("kbpg consensus rebuild --without db-1 --without db-2")
+
+
+def test_an_unfinished_clone_does_not_count_toward_the_majority() -> None:
+    unfinished = BORN | {DATA: replace(MINE, system_identifier="")}
+    assert one("db-2", db_1=unfinished, db_3=BORN).startswith("survivors: there is no primary")
+
+
+def test_the_host_with_the_data_may_start_alone() -> None:
+    assert lines("db-3", db_3=BORN) == []
 
 
 def test_records_without_data_are_refused() -> None:
     said = all_at("db-1", **{host: {RECORD: record()} for host in ("db_1", "db_2", "db_3")})
     assert said[-1] == (
-        "hint: bring back the hosts with the data; to create a new, empty cluster, run `docker rm -f patroni` "
+        "hint: if the data of db-1, db-2, db-3 can be recovered, put it back; the inventory has no backups to "
+        "restore; to create a new, empty cluster, run `docker rm -f patroni` "
         f"and remove {BASE}/kbpg/cluster.json on every db host"
     )
 
 
 UNMOUNTED = {data_volumes_fact(context()).key: {"pg_wal": BASE}}
-CONTAINER = {"containers:patroni": {"patroni": {"Config": {"Labels": {LABEL_SPEC: "1"}}}}}
+CONTAINER = {"containers:patroni": {"patroni": {**RUNNING, "Config": {"Labels": {LABEL_SPEC: "1"}}}}}
 
 
 @pytest.mark.parametrize(
@@ -86,7 +106,7 @@ def test_no_cluster_is_initialized_while_another_host_may_hide_one(other: dict[s
     "hosts",
     [
         {"db_2": CONTAINER | {RECORD: record(identifier="")}},
-        {"db_2": {"containers:patroni": {"patroni": {"Config": {"Labels": None}}}}},
+        {"db_2": {"containers:patroni": {"patroni": {**RUNNING, "Config": {"Labels": None}}}}},
         {"db_1": BORN, "db_2": CONTAINER, "db_3": BORN},
     ],
     ids=["interrupted installation", "not kbpg's container", "one host has lost its files"],
@@ -104,7 +124,7 @@ def test_proxies_skip_the_data_majority_check() -> None:
 
 def container(source: str = f"{BASE}/postgres/data") -> dict[str, Any]:
     binds = [f"{BASE}/patroni:/etc/patroni:ro", f"{source}:/var/lib/postgresql/data:rw"]
-    return {"patroni": {"HostConfig": {"Binds": binds}}}
+    return {"patroni": {**RUNNING, "HostConfig": {"Binds": binds}}}
 
 
 def with_ports(**ports: int) -> FileState:
@@ -139,7 +159,7 @@ def test_unchanged_immutable_settings_pass(kept: FileState) -> None:
             "cannot be changed after the cluster is created",
         ),
         (
-            {"containers:patroni": {"patroni": {"HostConfig": {"Binds": None}}}},
+            {"containers:patroni": {"patroni": {**RUNNING, "HostConfig": {"Binds": None}}}},
             f"fixed settings: cluster.base_dir: recorded unknown, inventory has {BASE}: "
             "cannot be changed after the cluster is created",
         ),

@@ -172,10 +172,11 @@ def test_data_is_in_use_while_a_started_postgresql_runs_in_that_very_directory(t
         assert not is_in_use("ready   ")
 
 
-def test_data_that_a_node_is_running_on_is_not_missing():
+def test_the_volume_of_a_running_node_may_be_newer_but_is_not_to_be_mounted():
     running = runtime(UNMOUNTED | {data_in_use_fact(CONTEXT).key: True})
-    assert read_hosts_without_data(running) == {}
-    require_volumes_mounted(running, ["db-1"], "rejoin", "commits")
+    assert read_hosts_without_data(running)["db-1"].mount_command is None
+    with pytest.raises(Refused, match="db-1 may have commits"):
+        require_volumes_mounted(running, ["db-1"], "rejoin", "commits")
 
 
 @pytest.mark.parametrize("is_running", [True, False])

@@ -18,6 +18,7 @@ from kbpg.services.patroni import (
     NodeFact,
     NodeStatus,
     StreamingReplica,
+    SyncKey,
     primary_from_facts,
     streaming_replicas,
 )
@@ -80,8 +81,19 @@ def test_a_starting_node_returns_503_with_a_status() -> None:
     """See `get_postgresql_status` in patroni/api.py, for when PostgreSQL does not respond."""
     body = {"state": "starting", "role": "replica", "patroni": {"version": "4.1.5", "scope": "kb"}}
     assert NODE.parse(503, body) == NodeStatus(
-        "starting", "replica", 0, "4.1.5", "", False, False, False, (), "kb"
+        "starting", "replica", 0, "4.1.5", "", False, False, False, (), "kb", sees_leader_lock=True
     )
+
+
+def test_the_leader_lock_and_the_sync_key() -> None:
+    sync = {"members": ["db-1", "db-2"], "quorum": 0}
+    status = NODE.parse(503, {"state": "running", "cluster_unlocked": True, "kbpg": {"sync": sync}})
+    assert (status.sees_leader_lock, status.sync) == (False, SyncKey(frozenset({"db-1", "db-2"}), 0))
+
+
+@pytest.mark.parametrize("report", [{}, {"kbpg": {}}, {"kbpg": {"sync": None}}])
+def test_a_node_need_not_report_the_sync_key(report: dict[str, object]) -> None:
+    assert NODE.parse(503, {"state": "running", **report}).sync is None
 
 
 @pytest.mark.parametrize("role", ["primary", "master"])

@@ -12,7 +12,7 @@ from kbpg.cli.applying.apply import read_unlisted_hosts
 from kbpg.cli.applying.mtu_warning import MtuWarning
 from kbpg.cli.applying.records import plan_outcomes
 from kbpg.cli.applying.step_preparation import READING_HOSTS_MESSAGE, StepPreparation
-from kbpg.cli.console import Console, Line
+from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.session import Session
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.common.errors import Exit
@@ -26,6 +26,7 @@ from kbpg.engine.run import Run
 from kbpg.engine.transport.host import Writer
 from kbpg.services.consensus_record import is_migration_due
 from kbpg.services.layout import PATRONI
+from kbpg.services.patroni import NoPrimary
 
 PLAN_NEEDS = Needs(
     Access.PLAN,
@@ -105,8 +106,21 @@ def plan_site(options: Options, console: Console, steps: Sequence[Step], *, remo
             removal = plan_removal(options, console, session, unlisted_hosts)
             report.outcomes = prepend_removal(removal, report.outcomes)
         report.outcomes[:0] = plan_outcomes(session)
-        _add_switchover_warning(report, runtime_for_session(session, console))
-        return Planned(report, session.context, mtu.report())
+        runtime = runtime_for_session(session, console)
+        _add_switchover_warning(report, runtime)
+        warnings = [*mtu.report(), *_report_missing_primary(report, runtime, console)]
+        return Planned(report, session.context, warnings)
+
+
+def _report_missing_primary(report: Report, runtime: Runtime, console: Console) -> list[str]:
+    from kbpg.cluster.outage.reader import describe_missing_primary  # seldom needed
+
+    lacks_primary = any(isinstance(outcome.not_known, NoPrimary) for outcome in report.outcomes)
+    if not lacks_primary or output.is_first_installation(report, runtime.context):
+        return []
+    lines = describe_missing_primary(runtime)
+    console.log([Line(text, Style.WARNING) for text in lines])
+    return lines
 
 
 def _plan_steps_and_migration(

@@ -29,6 +29,7 @@ from kbpg.cli.session_setup import (
 from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.client_pause import PauseOptions
 from kbpg.cluster.disruption import require_node_returns
+from kbpg.cluster.outage.state import Node, Outage
 from kbpg.cluster.patroni_change import require_movable_lock
 from kbpg.cluster.replica_drain import draining_replica
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
@@ -44,21 +45,11 @@ from kbpg.engine.transport.options import SHORT_DEADLINE
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.operations import patroni_pause, split_brain
-from kbpg.operations.failover import (
-    FailoverState,
-    describe_certain_loss,
-    describe_possible_loss,
-    fail_over,
-    read_failover_state,
-    why_loss_needs_consent,
-    why_not_fail_over,
-)
+from kbpg.operations.failover import fail_over, read_failover_state, require_may_fail_over
 from kbpg.operations.hooks import OperationHooks
 from kbpg.operations.reinit import reinitialize
 from kbpg.operations.restart import RestartResult, restart_nodes
 from kbpg.services.divergence import describe_divergence
-from kbpg.services.patroni import NodeStatus
-from kbpg.steps.resources.wal_position import most_advanced_host
 
 SWITCHOVER_NEEDS = Needs(
     Access.OPERATE,
@@ -197,19 +188,17 @@ def run_failover(options: Options, to: str, *, accept_loss: bool) -> None:
     inventory.topology.require_promotable(to)
     db_hosts = [host.name for host in inventory.db]
     with open_command(options, "failover", FAILOVER_NEEDS, only=db_hosts) as (console, _, runtime):
-        seen = read_failover_state(runtime, to)
+        outage = read_failover_state(runtime)
         console.stop_spinner()
-        console.log(format_wal_positions(seen))
-        if refusal := why_not_fail_over(seen):
-            raise refusal
-        console.log(format_data_loss(seen, inventory.cluster.synchronous))
-        if not accept_loss and (refusal := why_loss_needs_consent(seen)):
-            raise refusal
+        require_may_fail_over(runtime, outage, to, accept_loss=accept_loss)
+        candidate = outage.node(to)
+        console.log([*format_wal_positions(outage), *format_data_loss(outage, candidate)])
         if not options.yes:
             raise Refused("nothing was changed", hint="use --yes to proceed")
         console.show_spinner(f"failover to {to}")
-        timeline = fail_over(runtime, seen, accept_loss=accept_loss)
-    console.report(_failover_result_to_json(seen, timeline), _format_failover_result(seen, timeline))
+        timeline = fail_over(runtime, outage, to, accept_loss=accept_loss)
+    document = _failover_result_to_json(outage, candidate, timeline)
+    console.report(document, _format_failover_result(outage, to, timeline))
 
 
 def resolve_split_brain(options: Options, to: str) -> None:
@@ -233,50 +222,58 @@ def resolve_split_brain(options: Options, to: str) -> None:
     console.report(document, [Line(f"{to} is the only primary", Style.GOOD), *places])
 
 
-def format_wal_positions(seen: FailoverState) -> list[Line]:
-    """Return each node's WAL position and Patroni state, marking the most advanced node."""
-    first = most_advanced_host(seen.positions)
-    width = max(len(name) for name in seen.nodes)
-    lines = [Line("WAL positions", Style.TITLE)]
-    for name, position in seen.positions.items():
-        node = seen.nodes[name]
-        description = f"{node.role}, {node.state}" if isinstance(node, NodeStatus) else node
-        best = ", the most advanced" if first and position == seen.positions[first] else ""
-        lines.append(Line(f"  {name:<{width}}  {position}{best}; {description}"))
+def format_wal_positions(outage: Outage) -> list[Line]:
+    return [Line("WAL positions", Style.TITLE), *(Line(f"  {node}") for node in outage.nodes)]
+
+
+def describe_certain_loss(outage: Outage, candidate: Node) -> list[str]:
+    """Return one line for each node that is ahead of `candidate`."""
+    own = candidate.position
+    return [
+        f"{node.name} has {other.lsn - own.lsn} bytes of WAL that {candidate.name} does not have"
+        if other.timeline == own.timeline
+        else f"{node.name} is on timeline {other.timeline}; all that was written on that timeline is lost"
+        for node in outage.nodes_ahead_of(candidate)
+        if own and (other := node.position)
+    ]
+
+
+def format_data_loss(outage: Outage, candidate: Node) -> list[Line]:
+    """Return the certain and the possible data loss if `candidate` is promoted."""
+    lines = [Line(f"data loss: {text}", Style.BAD) for text in describe_certain_loss(outage, candidate)]
+    lines += [
+        Line(f"possible data loss: commits that only {node.name} has", Style.WARNING)
+        for node in outage.at_risk_if_promoted(candidate)
+        if node.position is None
+    ]
+    if not lines and outage.unread_voters:
+        reason = f"Patroni's /sync key shows that {candidate.name} has every synchronous commit"
+        lines.append(Line(f"no data loss: {reason}", Style.GOOD))
+    elif not lines:
+        lines.append(Line(f"no data loss: no node has more WAL than {candidate.name}", Style.GOOD))
+    if outage.is_paused:
+        hint = "Patroni is in maintenance mode: after kbpg resume, a replica is promoted automatically"
+        lines.append(Line(hint, Style.HINT))
     return lines
 
 
-def format_data_loss(seen: FailoverState, synchronous: str) -> list[Line]:
-    """Return the certain and the possible data loss if `seen.host` is promoted."""
-    certain = [Line(f"data loss: {text}", Style.BAD) for text in describe_certain_loss(seen)]
-    possible = [
-        Line(f"possible data loss: {text}", Style.WARNING)
-        for text in describe_possible_loss(seen, synchronous)
-    ]
-    nothing = Line(f"no data loss: no node has more WAL than {seen.host}", Style.GOOD)
-    other = Line(
-        "Patroni is in maintenance mode: after kbpg resume, a replica is promoted automatically", Style.HINT
-    )
-    return [*([*certain, *possible] or [nothing]), *([other] if seen.is_paused else [])]
-
-
-def _format_failover_result(seen: FailoverState, timeline: int) -> list[Line]:
-    lines = [Line(f"{seen.host} is now the primary and accepts writes, on timeline {timeline}", Style.GOOD)]
-    if seen.is_paused:
+def _format_failover_result(outage: Outage, host: str, timeline: int) -> list[Line]:
+    lines = [Line(f"{host} is now the primary and accepts writes, on timeline {timeline}", Style.GOOD)]
+    if outage.is_paused:
         lines.append(
             Line("Patroni is still in maintenance mode; run kbpg resume when you are done", Style.WARNING)
         )
     return [*lines, Line("check for remaining problems with kbpg diagnose", Style.HINT)]
 
 
-def _failover_result_to_json(seen: FailoverState, timeline: int) -> dict[str, Any]:
+def _failover_result_to_json(outage: Outage, candidate: Node, timeline: int) -> dict[str, Any]:
     return {
-        "leader": seen.host,
+        "leader": candidate.name,
         "timeline": timeline,
-        "paused": seen.is_paused,
-        "lost": describe_certain_loss(seen),
-        "unknown": list(seen.nodes_with_unknown_position),
-        "positions": {name: str(position) for name, position in seen.positions.items()},
+        "paused": outage.is_paused,
+        "lost": describe_certain_loss(outage, candidate),
+        "unknown": [node.name for node in outage.unread_voters],
+        "positions": {node.name: str(node.position or node.problem) for node in outage.nodes},
     }
 
 
@@ -288,7 +285,7 @@ failover_app = command_with_subcommands()
 app.add_typer(failover_app, name="failover")
 
 AcceptLossOption = Annotated[
-    bool, typer.Option("--accept-loss", help="Continue even if another node may have more WAL.")
+    bool, typer.Option("--accept-loss", help="Continue even if acknowledged commits may be lost.")
 ]
 
 

@@ -21,6 +21,8 @@ from kbpg.cli.session_setup import (
     warning_printer,
 )
 from kbpg.cluster import consensus_members
+from kbpg.cluster.outage.reader import read_outage
+from kbpg.cluster.outage.verdict import decide
 from kbpg.common.errors import Exit, Refused, UsageError
 from kbpg.credentials.model import SERVICE_SECRETS
 from kbpg.engine.facts import Facts
@@ -36,7 +38,6 @@ from kbpg.operations.raft import BeforeRebuild, Rebuild, why_not_rebuild
 from kbpg.operations.store_rebuild import RebuildPlan
 from kbpg.services.consensus_record import find_record
 from kbpg.services.layout import host_paths
-from kbpg.services.missing_data import describe_mount_commands
 from kbpg.services.quorum import Consensus
 
 app = command_group("Inspect and repair Patroni's consensus store: Raft or etcd.")
@@ -144,8 +145,9 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> None:
             return
         before = work.read_state()
         console.stop_spinner()
+        if refused := why_not_rebuild(before):
+            raise refused
         console.log(format_rebuild_plan(before))
-        _refuse_rebuild_if(why_not_rebuild(before), describe_mount_commands(before.positions))
         if not options.yes:
             _require_confirmation_word()
         console.show_spinner("consensus rebuild")
@@ -168,7 +170,7 @@ def _rebuild_empty(
     lines = [*format_members(consensus_members.read_consensus(runtime)), Line()]
     lines += [Line("the members' data is moved aside, and they start empty")] * plan.reset
     lines.append(Line(f"{plan.primary} will be the primary, and write the cluster's keys again"))
-    console.log([*lines, *_format_power_off_warning(without)])
+    console.log([*lines, *_format_power_off_warning([name for name in without if name not in runtime.hosts])])
     if not options.yes:
         _require_confirmation_word()
         now = store_operations(runtime).plan_rebuild(without)  # a host may have come back meanwhile
@@ -182,8 +184,8 @@ def _rebuild_empty(
     found = consensus_members.read_consensus(runtime)
     result = Line(f"{plan.primary} is the primary", Style.GOOD)
     if not promoted:
-        command = _apply_command(runtime, without)
-        result = Line(f"there is no primary until {plan.primary} is started: {command}", Style.WARNING)
+        advice = decide(read_outage(runtime)).advice("kbpg")
+        result = Line(f"there is no primary until {plan.primary} is started: {advice}", Style.WARNING)
     document = {"leader": plan.primary if promoted else None, **found.to_json()}
     console.report(document, [*format_members(found), result])
 
@@ -217,7 +219,8 @@ def _apply_command(runtime: Runtime, without: Sequence[str]) -> str:
 
 
 def _format_power_off_warning(without: Sequence[str]) -> list[Line]:
-    risk = f"{', '.join(without)} must stay powered off: a primary there would cause split brain"
+    names = ", ".join(without)
+    risk = f"{names} must stay powered off, which kbpg cannot verify: a primary there would cause split brain"
     return [Line(risk, Style.WARNING)] if without else []
 
 
@@ -226,24 +229,19 @@ def _require_confirmation_word() -> None:
         raise Refused("nothing was changed", hint="use --yes to proceed without confirmation")
 
 
-def _refuse_rebuild_if(why: str | None, detail: Sequence[str] = ()) -> None:
-    if why:
-        raise Refused(
-            f"cannot rebuild Raft: {why}",
-            detail=detail,
-            hint="kbpg consensus status shows the state of all members",
-        )
-
-
 def _recheck_after_confirmation(work: Rebuild, shown: BeforeRebuild) -> BeforeRebuild:
     """Inspect the cluster again: the prompt has no time limit, so a host may have come back meanwhile.
 
     Raises `Refused` if the rebuild is no longer allowed, or would stop more than the user agreed to.
     """
     now = work.read_state()
-    _refuse_rebuild_if(why_not_rebuild(now))
+    if refused := why_not_rebuild(now):
+        raise refused
     if shown.only_joins_remain and not now.only_joins_remain:
-        _refuse_rebuild_if(f"{', '.join(shown.leaders)} is no longer the primary; run the command again")
+        raise Refused(
+            f"cannot rebuild Raft: {', '.join(shown.leaders)} is no longer the primary",
+            hint="run the command again",
+        )
     return now
 
 
@@ -273,10 +271,10 @@ def format_members(found: Consensus) -> list[Line]:
 def format_rebuild_plan(before: BeforeRebuild) -> list[Line]:
     lines = [*format_members(before.consensus), Line()]
     lines += [
-        Line(f"{name}: container {state}, {before.positions[name]}") for name, state in before.states.items()
+        Line(str(node), Style.PLAIN if node.position else Style.WARNING) for node in before.outage.voters
     ]
-    lines += [Line(f"{name}: unreachable", Style.WARNING) for name in before.lost]
-    lines += _format_split_brain_warning(before)
+    if not before.only_joins_remain:
+        lines += _format_power_off_warning(before.excluded_and_unstoppable)
     if before.failsafe:
         outage = f"{', '.join(before.leaders)} accepts writes in failsafe mode; the rebuild interrupts them"
         lines.append(Line(outage, Style.WARNING))
@@ -284,19 +282,6 @@ def format_rebuild_plan(before: BeforeRebuild) -> list[Line]:
         lines.append(Line(f"resuming the interrupted rebuild {before.started}"))
     steps = _describe_rebuild_steps(before)
     return [*lines, *(Line(f"  {number}. {text}") for number, text in enumerate(steps, 1))]
-
-
-def _format_split_brain_warning(before: BeforeRebuild) -> list[Line]:
-    if not before.excluded_and_unstoppable or before.only_joins_remain:
-        return []
-    names = ", ".join(before.excluded_and_unstoppable)
-    seen = (
-        f"HAProxy on {', '.join(before.has_up)} was asked whether {names} is up"
-        if before.has_up
-        else f"could not ask any proxy whether {names} is up"
-    )
-    risk = f"{names} must be powered off: a primary still running there would cause split brain"
-    return [Line(f"{seen}; kbpg has no other way to check", Style.WARNING), Line(risk, Style.WARNING)]
 
 
 def _describe_rebuild_steps(before: BeforeRebuild) -> list[str]:

@@ -59,6 +59,7 @@ from kbpg.steps.s00_credentials import (
 from kbpg.steps.s01_prepare import host_requirements
 
 STEP_BY_CONTAINER = {PATRONI: "02", HAPROXY: "03", PGBOUNCER: "04"}
+LOG_REMEDY = "{kbpg} logs --host {host} patroni"
 EVIDENCE_LINES = 8
 """How many of the last log lines a finding includes."""
 
@@ -69,9 +70,8 @@ def last_log_lines(snapshot: Snapshot, host: str, container: str) -> tuple[str, 
 
 def observe_unresponsive(snapshot: Snapshot, host: str, seen: str) -> Observation:
     """Report a service in Patroni's container, with its log; only as a warning if it has just started."""
-    remedy = snapshot.format_ssh_command(host, f"docker logs --tail 50 {PATRONI}")
     severity = Severity.WARNING if snapshot.is_recently_started(host, PATRONI) else None
-    return Observation(host, seen, last_log_lines(snapshot, host, PATRONI), remedy, severity=severity)
+    return Observation(host, seen, last_log_lines(snapshot, host, PATRONI), severity=severity)
 
 
 def apply_step_remedy(host: str, container: str, will: str, risk: str = "none") -> dict[str, Any]:

@@ -6,9 +6,10 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 
 from kbpg.cluster.assessment import rules
+from kbpg.cluster.outage.verdict import decide
 from kbpg.credentials.certificate_store import WARN_BEFORE
 from kbpg.engine.model import CLUSTER
-from kbpg.health.check import HOST_FAULT, Check, Observation, observe_problems
+from kbpg.health.check import HOST_FAULT, NO_PRIMARY_REMEDY, Check, Observation, observe_problems
 from kbpg.health.checks import raft
 from kbpg.health.finding import Action, Repair, Severity, step_repair
 from kbpg.health.snapshot import Snapshot
@@ -16,8 +17,8 @@ from kbpg.services.consensus import consensus_store
 from kbpg.services.consensus_record import describe_migration, find_record, is_migration_due
 from kbpg.services.etcd import NO_SPACE_ALARM
 from kbpg.services.layout import ETCD
+from kbpg.services.store_loss import StoreInspector
 from kbpg.steps.resources.etcd import EtcdContainer
-from kbpg.steps.resources.first_primary import StoreInspector
 
 MEMBER_FAULT = (*HOST_FAULT, "etcd-down", "certificate-expires")
 
@@ -31,12 +32,7 @@ def check_migration(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_store_lost(snapshot: Snapshot) -> Iterable[Observation]:
     if loss := StoreInspector(snapshot.context).find_loss(snapshot.facts):
-        down = [name for name in snapshot.context.topology.voters if name in snapshot.unreachable]
-        remedy = (
-            f"bring {', '.join(down)} back, then: {{kbpg}} apply-all. If it is permanently lost and powered off, "
-            f"give up any commits on it: {{kbpg}} consensus rebuild --without {' --without '.join(down)}"
-        )
-        yield Observation(CLUSTER, str(loss), remedy=remedy if down else "")
+        yield Observation(CLUSTER, str(loss), remedy=decide(snapshot.outage).advice("{kbpg}"))
 
 
 def check_members_running(snapshot: Snapshot) -> Iterable[Observation]:
@@ -147,8 +143,7 @@ CHECKS = (
         "etcd has no quorum",
         Severity.CRITICAL,
         "there is no failover, and without failsafe_mode no primary, until a majority of the members is connected",
-        "{kbpg} consensus status; restart or reconnect the unreachable hosts. As a last resort, if they are "
-        "permanently gone and powered off: {kbpg} consensus rebuild --without HOST",
+        NO_PRIMARY_REMEDY,
         raft.check_quorum,
         explained_by=(*HOST_FAULT, "consensus-lost"),
     ),

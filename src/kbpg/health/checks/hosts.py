@@ -5,15 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
+from kbpg.cluster.outage.state import Data
 from kbpg.common.errors import AccessDenied, HostKeyError
 from kbpg.health.check import Check, Observation
-from kbpg.health.checks.containers import build_preflight_subject
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.steps.resources.files import DirectoryFact
-from kbpg.steps.resources.preflight.data import (
-    check_majority_has_data,
-)
 
 
 def check_host_unreachable(snapshot: Snapshot) -> Iterable[Observation]:
@@ -58,20 +55,20 @@ def check_cluster_not_installed(snapshot: Snapshot) -> Iterable[Observation]:
             continue
         seen = "it has none of the cluster's directories or containers"
         db = host.role == "db"
-        lost = check_majority_has_data(build_preflight_subject(snapshot, host)) if db else None
-        away = [name for name in snapshot.context.db_names if name in snapshot.unreachable]
-        if lost:
-            yield Observation(host.name, seen, (lost.text,), lost.hint)
-        elif db and not snapshot.primary and away:
-            remedy = f"bring {', '.join(away)} back online first: the only copy of the data may be there"
-            yield Observation(host.name, seen, remedy=remedy)
-        elif db and not snapshot.primary:
-            yield Observation(host.name, seen)
+        if db and not snapshot.primary:
+            yield Observation(host.name, seen, remedy=snapshot.way_out or "")
         else:
             will = f"rebuild {host.name} as apply-all does" + (
                 ", with a copy of the primary's data" if db else ""
             )
-            yield Observation(host.name, seen, repair=Repair(Action.BUILD_HOST, host.name, will))
+            repair = Repair(Action.BUILD_HOST, host.name, will)
+            yield Observation(host.name, seen, remedy=_install_command(snapshot, host.name), repair=repair)
+
+
+def _install_command(snapshot: Snapshot, host: str) -> str:
+    """A run on all hosts is refused while one is unreachable, or has unreadable data."""
+    is_blocked = snapshot.unreachable or any(node.data is Data.UNREADABLE for node in snapshot.outage.nodes)
+    return f"{{kbpg}} apply-all --host {host}" if is_blocked else "{kbpg} apply-all"
 
 
 HOST_CHECKS = (

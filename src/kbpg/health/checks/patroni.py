@@ -6,7 +6,6 @@ import re
 from collections.abc import Iterable
 
 from kbpg.cluster.assessment import rules
-from kbpg.cluster.assessment.verdict import ClusterVerdict
 from kbpg.engine.model import CLUSTER
 from kbpg.engine.transport.sql import AUTHENTICATION_FAILED
 from kbpg.health.check import (
@@ -16,9 +15,8 @@ from kbpg.health.check import (
     NODE_FAULT,
     Check,
     Observation,
-    observe_problems,
 )
-from kbpg.health.checks.containers import last_log_lines, observe_unresponsive
+from kbpg.health.checks.containers import LOG_REMEDY, last_log_lines, observe_unresponsive
 from kbpg.health.checks.harmful_settings import HARMFUL_SETTING
 from kbpg.health.checks.overrides import (
     alter_system_settings,
@@ -49,34 +47,6 @@ def check_patroni_responding(snapshot: Snapshot) -> Iterable[Observation]:
             yield observe_unresponsive(snapshot, host, seen)
 
 
-def check_no_primary(snapshot: Snapshot) -> Iterable[Observation]:
-    health = snapshot.health
-    yield from observe_problems(rules.PRIMARY_READ_ONLY)(snapshot)
-    if not health.of_kind(rules.NO_PRIMARY):
-        return
-    if health.verdict is ClusterVerdict.UNKNOWN and any(m.state == "streaming" for m in health.state.members):
-        return  # there is one, but kbpg cannot reach it
-    shown = [f"{name}: {_describe_node(snapshot, name)}" for name in snapshot.context.db_names]
-    everywhere = tuple(snapshot.context.db_names)
-    seen, remedy = "no node reports itself as the primary", ""
-    if paused_nodes(snapshot):
-        seen += "; Patroni is in maintenance mode, so there is no automatic failover"
-        remedy = "{kbpg} resume"
-    elif candidate := _candidate_despite_timelines(snapshot):
-        seen += "; a node is not promoted while another has a later timeline"
-        remedy = f"{{kbpg}} failover --to {candidate}"
-    yield Observation(CLUSTER, seen, tuple(shown), remedy, about=everywhere)
-
-
-def _candidate_despite_timelines(snapshot: Snapshot) -> str | None:
-    """Return the most advanced node that can be promoted, if one is waiting because of its timeline."""
-    nodes = snapshot.on_nodes(snapshot.ask.node)
-    voters = {name: node for name, node in nodes.items() if not node.progress.replica_only}
-    if not any(node.progress.later_timeline for node in voters.values()):
-        return None
-    return max(voters, key=lambda name: (voters[name].timeline, voters[name].received_lsn))
-
-
 def paused_nodes(snapshot: Snapshot) -> list[str]:
     return [host for host, node in snapshot.on_nodes(snapshot.ask.node).items() if node.paused]
 
@@ -84,8 +54,7 @@ def paused_nodes(snapshot: Snapshot) -> list[str]:
 def _describe_node(snapshot: Snapshot, host: str) -> str:
     node = snapshot.patroni_status(host)
     if node:
-        text = f"{node.role}, {node.state}, timeline {node.timeline or 'unknown'}"
-        return f"{text}; {reason}" if (reason := node.progress.later_timeline) else text
+        return f"{node.role}, {node.state}, timeline {node.timeline or 'unknown'}"
     return "unreachable" if host in snapshot.unreachable else snapshot.query_error(snapshot.ask.node, host)
 
 
@@ -168,9 +137,7 @@ def check_postgres_running(snapshot: Snapshot) -> Iterable[Observation]:
             f"Patroni reports `{node.state}`"
             + (" and is in maintenance mode, so it will not start PostgreSQL" if node.paused else ""),
             last_log_lines(snapshot, host, PATRONI),
-            "{kbpg} resume"
-            if node.paused
-            else snapshot.format_ssh_command(host, f"docker logs --tail 50 {PATRONI}"),
+            "{kbpg} resume" if node.paused else "",
             severity=Severity.WARNING if "starting" in node.state else None,
         )
 
@@ -210,7 +177,7 @@ PATRONI_CHECKS = (
         "Patroni is not responding",
         Severity.CRITICAL,
         "this node's role is unknown, even to HAProxy, so it receives no clients and cannot take part in a failover",
-        "docker logs --tail 50 patroni",
+        LOG_REMEDY,
         check_patroni_responding,
         explained_by=(*CONTAINER_FAULT, "consensus-lost", "raft-rebuild-unfinished", "data-unreadable"),
     ),
@@ -225,27 +192,11 @@ PATRONI_CHECKS = (
         explained_by=(),
     ),
     Check(
-        "no-leader",
-        "there is no primary",
-        Severity.CRITICAL,
-        "the cluster cannot accept writes",
-        "{kbpg} consensus status",
-        check_no_primary,
-        explained_by=(
-            *NODE_FAULT,
-            "consensus-lost",
-            "raft-rebuild-unfinished",
-            "raft-no-quorum",
-            "etcd-no-quorum",
-            "external-etcd-unusable",
-        ),
-    ),
-    Check(
         "postgres-down",
         "PostgreSQL is not running",
         Severity.CRITICAL,
         "this node serves no clients and does not replicate new writes",
-        "docker logs --tail 50 patroni",
+        LOG_REMEDY,
         check_postgres_running,
         explained_by=(
             *CONTAINER_FAULT,
@@ -268,7 +219,7 @@ PATRONI_CHECKS = (
         Severity.CRITICAL,
         "it responds to Patroni on the Unix socket, but not to superuser connections over the network: other "
         "clients may be locked out too, and kbpg cannot check or repair anything in it",
-        "docker logs --tail 50 patroni",
+        LOG_REMEDY,
         check_postgres_responding,
         explained_by=(*CONTAINER_FAULT, "primary-stalled", "node-stalled"),
         part=PATRONI,

@@ -6,10 +6,18 @@ import shlex
 from collections.abc import Iterable
 
 from kbpg.cluster.assessment import rules
+from kbpg.cluster.outage.verdict import decide
 from kbpg.cluster.replicas import why_not_stop_patroni
 from kbpg.engine.model import CLUSTER
-from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, Check, Observation, observe_problems
-from kbpg.health.checks.containers import last_log_lines, observe_unresponsive
+from kbpg.health.check import (
+    CONTAINER_FAULT,
+    HOST_FAULT,
+    NO_PRIMARY_REMEDY,
+    Check,
+    Observation,
+    observe_problems,
+)
+from kbpg.health.checks.containers import LOG_REMEDY, last_log_lines, observe_unresponsive
 from kbpg.health.checks.remedies import find_raft_log_error
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
@@ -86,11 +94,7 @@ def _raft_log_repair_and_remedy(snapshot: Snapshot, host: str) -> tuple[Repair |
     """Return the repair and remedy for a corrupt log. There is no repair unless the other members have a quorum."""
     seen = snapshot.health.state.store
     if why_not_stop_patroni(host, seen.members[host], tuple(snapshot.primaries), seen.responding_members):
-        whole = not snapshot.unreachable.keys() & set(snapshot.context.topology.voters)
-        return (
-            None,
-            "{kbpg} consensus rebuild" if whole and not seen.hosts_with_quorum else "{kbpg} consensus status",
-        )
+        return None, snapshot.way_out or "{kbpg} consensus status"
     will = (
         f"stop {PATRONI} on {host}, move its Raft log aside, and restart it with an empty log that its peers "
         "refill; the PostgreSQL data is not changed"
@@ -124,6 +128,7 @@ def check_quorum(snapshot: Snapshot) -> Iterable[Observation]:
         CLUSTER,
         f"no quorum: no connection to {', '.join(sorted(away)) or 'the other members'}",
         tuple(lines),
+        decide(snapshot.outage).advice("{kbpg}"),
         about=about,
     )
 
@@ -231,7 +236,7 @@ CHECKS = (
         "Raft is not responding",
         Severity.CRITICAL,
         "this node does not count toward the quorum",
-        "docker logs --tail 50 patroni",
+        LOG_REMEDY,
         check_raft_responding,
         explained_by=(*CONTAINER_FAULT, "raft-rebuild-unfinished", "consensus-lost", "patroni-silent"),
     ),
@@ -240,9 +245,7 @@ CHECKS = (
         "Raft has no quorum",
         Severity.CRITICAL,
         "there is no failover, and without failsafe_mode no primary, until a majority of the members is connected",
-        "{kbpg} consensus status; restart or reconnect the unreachable hosts. As a last resort, if they are "
-        "permanently gone and powered off (a primary there would keep running beside the new one): "
-        "{kbpg} consensus rebuild --without HOST",
+        NO_PRIMARY_REMEDY,
         check_quorum,
         explained_by=MEMBER_FAULT,
     ),

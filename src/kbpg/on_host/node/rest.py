@@ -88,6 +88,7 @@ class Connection:
             elif limit and not monitor.may_serve_reads(limit, primary_exists=request.primary_exists):
                 status["state"] = "stale"
         report = monitor.report() | {"later_timeline": extension.timelines.later_timeline}
+        report["sync"] = extension.node.store.final_sync_state
         self._last_status = status | {"kbpg": report}
         return self._last_status
 

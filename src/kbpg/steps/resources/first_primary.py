@@ -7,34 +7,30 @@ The rule is the same for every store: the running primary or, without one, the n
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from dataclasses import replace
 
+from kbpg.cluster.outage.reader import read_outage
+from kbpg.cluster.outage.refusals import refusal, why_not_rebuild
+from kbpg.cluster.outage.verdict import describe_nodes
 from kbpg.common.errors import Refused
 from kbpg.common.parallel import parallel_map
 from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, FactsByHost, NotKnown
+from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import Change, Resource, Runtime, Want
 from kbpg.engine.transport.host import Writer
 from kbpg.services.checkpointer import stop_patroni_container
 from kbpg.services.compat_running_nodes import safe_without_guard
-from kbpg.services.consensus import consensus_state, consensus_store
-from kbpg.services.data_directory import DataFact, cluster_record_fact
+from kbpg.services.consensus import consensus_store
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.external_etcd import key_prefix
-from kbpg.services.files import FileFact, directory_timestamp
+from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import OWNER, PATRONI, host_paths
 from kbpg.services.membership import find_unlisted_hosts, membership_facts
-from kbpg.services.missing_data import MissingData, describe_mount_commands
 from kbpg.services.node_package import guard_of
-from kbpg.services.patroni import ConfigFact, NoConfiguration, NodeFact, read_nodes
-from kbpg.steps.resources.wal_position import (
-    NO_DATA,
-    WalPosition,
-    most_advanced_host,
-    read_wal_positions,
-    unknown_positions,
-)
+from kbpg.services.patroni import NodeFact, read_nodes
+from kbpg.services.store_loss import StoreInspector
+from kbpg.steps.resources.wal_position import read_wal_positions
 
 
 class StoreRebuildPhase(Phase):
@@ -44,80 +40,6 @@ class StoreRebuildPhase(Phase):
     ALLOW_PRIMARY = Begins("only {host} may become the primary")
     CREATE_MEMBERS = Begins()
     AWAIT_PRIMARY = Begins()
-
-
-@dataclass(frozen=True)
-class StoreLoss:
-    """`lost` are the hosts whose members have lost their data, if the `remaining` ones are too few for a quorum.
-
-    Without `lost`, the store works but lacks Patroni's keys. `chosen` is the node that may take the lock, or "".
-    """
-
-    title: str
-    lost: tuple[str, ...] = ()
-    remaining: tuple[str, ...] = ()
-    chosen: str = ""
-
-    def __str__(self) -> str:
-        if self.lost:
-            return f"{self.title} has lost its data on {', '.join(self.lost)}"
-        return f"{self.title} does not have the cluster's keys"
-
-
-class StoreInspector:
-    def __init__(self, context: Context) -> None:
-        paths = host_paths(context)
-        port = context.inventory.ports.patroni
-        self._context = context
-        self._store = consensus_store(context)
-        self._config = ConfigFact(port)
-        self._status = self._store.status_fact()
-        self._data = DataFact(paths.data_mount)
-        self._record = cluster_record_fact(context.inventory)
-        self._chosen = FileFact(paths.first_primary_file)
-        self._member_data = self._store.data_fact()
-        facts = (self._config, self._status, self._data, self._record, self._chosen, self._member_data)
-        self.facts: FactsByHost = {
-            host.name: tuple(filter(None, facts)) for host in context.inventory.topology.voter_hosts
-        }
-
-    def read_loss(self, runtime: Runtime) -> StoreLoss | None:
-        return self.find_loss(runtime.refresh_facts(self.facts))
-
-    def find_loss(self, facts: Facts) -> StoreLoss | None:
-        nodes = [name for name in self.facts if self._has_node(facts, name)]
-        members = consensus_state(facts, self._context)
-        names = self._context.topology.voters
-        prefix = key_prefix(self._context.inventory)
-        chosen = next(
-            (n for n in names if (f := facts.get_or_none(self._chosen, n)) and f.text == prefix), ""
-        )
-        remaining = tuple(name for name in self.facts if self._may_have_member(facts, name))
-        lost = tuple(name for name in nodes if name not in remaining)
-        if lost and len(remaining) <= len(lost) and not members.hosts_with_quorum:
-            return StoreLoss(self._store.title, lost, remaining, chosen)
-        known = {self._has_keys(facts, name) for name in members.hosts_with_quorum} - {None}
-        return StoreLoss(self._store.title, chosen=chosen) if nodes and known == {False} else None
-
-    def _has_node(self, facts: Facts, host: str) -> bool:
-        data = facts.get_or_none(self._data, host)
-        return bool(data and data.version and facts.get_or_none(self._record, host))
-
-    def _may_have_member(self, facts: Facts, host: str) -> bool:
-        if self._member_data is None or facts.get_or_none(self._status, host) is not None:
-            return True
-        return facts.get_or_none(self._member_data, host) is not False
-
-    def _has_keys(self, facts: Facts, host: str) -> bool | None:
-        if (found := facts.get(self._status, host).has_keys) is not None:
-            return found
-        try:
-            facts.get(self._config, host)
-        except NoConfiguration:
-            return False
-        except NotKnown:
-            return None
-        return True
 
 
 def choose_first_primary(runtime: Runtime, without: Collection[str] = ()) -> str:
@@ -132,37 +54,19 @@ def choose_first_primary(runtime: Runtime, without: Collection[str] = ()) -> str
         raise Refused(f"{' and '.join(primaries)} are both running as the primary", hint="kbpg diagnose")
     if primaries:
         return primaries[0]
-    voters = context.topology.voters
-    positions = {n: found for n, found in read_wal_positions(runtime).items() if n in voters}
-    lines = [f"{name}: {position}" for name, position in positions.items()]
-    unknown = unknown_positions(positions, without)
-    with_data = [
-        n for n, found in positions.items() if found != NO_DATA and not isinstance(found, MissingData)
-    ]
-    # A node that is the only one with data needs no readable position
-    if len(with_data) == 1 and with_data[0] in runtime.hosts and unknown.keys() <= set(with_data):
-        return with_data[0]
-    if unknown:
-        raise may_be_ahead_error(list(unknown), [*lines, *describe_mount_commands(unknown)], without)
-    identifiers = {found.identifier for found in positions.values() if isinstance(found, WalPosition)}
-    chosen = most_advanced_host(positions)
-    if chosen is None or len(identifiers) > 1:
-        why = "the nodes have different system identifiers" if chosen else "no node has readable data"
-        raise Refused(f"cannot choose the primary: {why}", detail=lines, hint="kbpg diagnose")
-    for line in lines:
-        runtime.report(line)
-    return chosen
-
-
-def may_be_ahead_error(hosts: list[str], detail: list[str], without: Collection[str] = ()) -> Refused:
-    """`without` are the hosts that the user has given up already."""
-    options = " ".join(f"--without {name}" for name in (*without, *hosts))
-    return Refused(
-        f"cannot choose the primary: {', '.join(hosts)} may have commits that the other nodes lack",
-        detail=detail,
-        hint="bring it back with its data or, if that is permanently lost and no node runs there, give up those "
-        f"commits: kbpg consensus rebuild {options}",
-    )
+    outage = replace(read_outage(runtime, read_wal_positions(runtime)), lost_members=(), primaries=())
+    if refused := why_not_rebuild(outage, without):
+        raise refused
+    chosen = outage.only_node_with_data(without) or outage.most_advanced_voter
+    if chosen is None or outage.has_several_clusters:
+        raise Refused(
+            "cannot choose the primary: the nodes have different system identifiers",
+            detail=describe_nodes(outage),
+            hint="kbpg diagnose",
+        )
+    for node in outage.voters:
+        runtime.report(str(node))
+    return chosen.name
 
 
 def _require_all_nodes_listed(runtime: Runtime) -> None:
@@ -257,8 +161,10 @@ class FirstPrimary(Resource):
         context = runtime.context
         if loss is None:
             return
-        if loss.lost and (down := [name for name in self._inspector.facts if name not in runtime.hosts]):
-            raise may_be_ahead_error(down, [str(loss), f"{', '.join(down)}: host is unreachable"])
+        if loss.lost and self._inspector.facts.keys() - runtime.hosts.keys():
+            raise refusal(
+                read_outage(runtime), f"{loss}, and cannot be rebuilt while a db host is unreachable"
+            )
         chosen = choose_first_primary(runtime)
         excluded = [name for name in context.topology.voters if name not in context.scope]
         if chosen in excluded or (loss.lost and excluded):

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from kbpg.cluster.outage.reader import OutageReader, outage_facts
 from kbpg.cluster.patroni_change import await_config_refresh, patch_dynamic_config
 from kbpg.cluster.pooler_pause import LeftoverPause, clear_leftover_pause, parse_pause_state_file
 from kbpg.cluster.restart import restart_postgresql
@@ -14,7 +15,18 @@ from kbpg.common.errors import NotConverged
 from kbpg.common.local import format_kbpg_command
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
-from kbpg.engine.model import Change, Impact, Interruption, Requirement, Resource, Runtime, Undo, Want
+from kbpg.engine.model import (
+    Change,
+    Impact,
+    Interruption,
+    Requirement,
+    Resource,
+    Runtime,
+    Stage,
+    Undo,
+    Want,
+    on_each,
+)
 from kbpg.inventory.patches import SHORT_TTL, timer_patches
 from kbpg.inventory.prediction import Fault, predict_recovery_time
 from kbpg.inventory.services import UNPATCHED_MIN_TTL
@@ -659,6 +671,26 @@ class NotPaused(Requirement):
             "Patroni is paused: the cluster is in maintenance mode",
             "hint: when the maintenance is finished, run kbpg resume",
         ]
+
+
+class NotPausedIfResumable(NotPaused):
+    """Resuming needs a working consensus store, so a run may start or rebuild that during a pause."""
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._context = context
+
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+        yield from super().required_facts(place, context)
+        yield from ((name, fact) for name, facts in outage_facts(context).items() for fact in facts)
+
+    def problem(self, facts: Facts) -> list[str]:
+        lines = super().problem(facts)
+        return lines if lines and OutageReader(self._context, facts, frozenset()).read().can_resume else []
+
+
+def not_paused_stage(context: Context) -> Stage:
+    return Stage("not paused", on_each(context.db_names, NotPaused(context)), requirement=True)
 
 
 # --- PgBouncer pauses left by an interrupted run ---

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Mapping
 
+from kbpg.cluster.outage.reader import UNREACHABLE
+from kbpg.cluster.outage.state import WalPosition
 from kbpg.common.errors import KbpgError
 from kbpg.common.local import load_host_script
 from kbpg.common.parallel import parallel_map
-from kbpg.common.wal import DEFAULT_SEGMENT_SIZE, format_lsn, parse_lsn, segment_number, timeline_of
+from kbpg.common.wal import DEFAULT_SEGMENT_SIZE, parse_lsn, segment_number, timeline_of
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Writer
@@ -20,25 +21,11 @@ from kbpg.steps.resources.container import ONE_OFF_OPTIONS
 
 NO_DATA = "holds no data"
 """The result for a node that has never had data, because the cluster is still being installed."""
-UNREACHABLE = "host is unreachable"
 TIMEOUT = 300.0
 """Seconds to read all WAL since the last checkpoint; pg_waldump reads about 100 MB per second."""
 
 _PRIMARY_STATES = ("in production", "shutting down", "shut down", "in crash recovery")
 _SCRIPT = load_host_script("wal-position.sh")
-
-
-@dataclass(frozen=True, order=True)
-class WalPosition:
-    """A WAL position, ordered by timeline and then by LSN. `lsn` is in bytes."""
-
-    timeline: int
-    lsn: int
-    identifier: str = ""
-    was_primary: bool = field(default=False, compare=False)
-
-    def __str__(self) -> str:
-        return f"timeline {self.timeline}, {format_lsn(self.lsn)}"
 
 
 NodePosition = WalPosition | MissingData | str
@@ -124,30 +111,3 @@ def most_advanced_host(positions: Mapping[str, NodePosition]) -> str | None:
     """Return the host with the highest position, or None if none is known. A former primary wins a tie."""
     known = {name: found for name, found in positions.items() if isinstance(found, WalPosition)}
     return max(known, key=lambda n: (known[n].timeline, known[n].lsn, known[n].was_primary), default=None)
-
-
-def unknown_positions(
-    positions: Mapping[str, NodePosition], without: Collection[str] = ()
-) -> dict[str, MissingData | str]:
-    """Return the nodes that may have data at an unknown position, except those in `without`.
-
-    One of them may be the most advanced, and a primary that starts from an earlier position would rewind it.
-    """
-    return {
-        name: why
-        for name, why in positions.items()
-        if not isinstance(why, WalPosition) and why != NO_DATA and name not in without
-    }
-
-
-def describe_unknown_positions(
-    positions: Mapping[str, NodePosition], without: Collection[str] = ()
-) -> str | None:
-    """Return a message about the `unknown_positions`, or None. `without` are the nodes that the user has excluded."""
-    found = unknown_positions(positions, without)
-    if not found:
-        return None
-    listed = "; ".join(f"{name}: {why}" for name, why in found.items())
-    return f"{listed}; that data may be the most advanced; fix the problem, or proceed with --without " + (
-        " --without ".join(found)
-    )

@@ -34,6 +34,9 @@ from kbpg.capabilities.backup.services.restore_state import (
     remove_state_files,
     restore_progress,
 )
+from kbpg.cluster.outage.reader import read_outage
+from kbpg.cluster.outage.refusals import refusal, why_not_restore
+from kbpg.cluster.outage.verdict import decide
 from kbpg.cluster.replicas import disk_space_for_clone, find_primary
 from kbpg.common.errors import HostError, NotConverged, Refused
 from kbpg.common.meter import Meter, StallTimer
@@ -192,12 +195,22 @@ def _await_primary(runtime: Runtime, *, required: bool) -> tuple[str, int]:
         ):
             break
         found = current_primary(runtime)
-    if required and not found[0]:
-        raise Refused(
-            "there is no primary to load the restored data into",
-            hint="kbpg diagnose; a restore of the whole cluster works without a primary",
-        )
+    if not found[0]:
+        _check_restore_without_primary(runtime, is_partial=required)
     return found
+
+
+def _check_restore_without_primary(runtime: Runtime, *, is_partial: bool) -> None:
+    """Raises `Refused`. A restore discards data, so report any other way to a primary first."""
+    outage = read_outage(runtime)
+    if is_partial:
+        raise refusal(outage, "there is no primary to load the restored data into")
+    if refused := why_not_restore(outage):
+        raise refused
+    verdict = decide(outage)
+    runtime.report(f"there is no primary: {verdict.cause}")
+    if verdict.command or outage.best_candidate:
+        runtime.report(f"to get one without a restore: {verdict.advice('kbpg')}")
 
 
 def _plan_and_reserve_host(

@@ -13,6 +13,7 @@ from kbpg.engine.model import Runtime
 from kbpg.on_host.log_parsing.formats import lines_without_client_text
 from kbpg.operations.reinit import await_streaming, reinitialize
 from kbpg.operations.restart import restart_nodes
+from kbpg.services.docker_logs import logs_command
 from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import NodeFact
 from kbpg.steps.resources.patroni import PrimarySettings, compare_standby_limits
@@ -97,7 +98,7 @@ def _requests_unavailable_wal(runtime: Runtime, host: str) -> bool:
 
 
 def _recent_log_contains(runtime: Runtime, host: str, texts: Sequence[str], seconds: float) -> bool:
-    log = runtime.hosts[host].run(["docker", "logs", "--since", f"{seconds:.0f}s", PATRONI], check=False)
+    log = runtime.hosts[host].run(logs_command(PATRONI, "--since", f"{seconds:.0f}s"), check=False)
     lines = lines_without_client_text(log.stdout + log.stderr)
     return any(text in line for line in lines for text in texts)
 

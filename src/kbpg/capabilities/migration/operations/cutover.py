@@ -26,6 +26,7 @@ from kbpg.capabilities.migration.services.state import (
     read_state_files,
 )
 from kbpg.cluster.client_pause import PauseOptions, pause_clients
+from kbpg.cluster.outage.state import WalPosition
 from kbpg.cluster.patroni_change import request_patroni_change
 from kbpg.cluster.shutdown import checkpoint
 from kbpg.cluster.switchover import (
@@ -44,7 +45,7 @@ from kbpg.services.layout import PATRONI
 from kbpg.services.missing_data import require_volumes_mounted
 from kbpg.services.patroni import ConfigFact, NodeFact, member_name
 from kbpg.services.saved_logs import remove_container_keeping_log
-from kbpg.steps.resources.wal_position import WalPosition, most_advanced_host, read_wal_positions
+from kbpg.steps.resources.wal_position import most_advanced_host, read_wal_positions
 
 AGENT_TIMEOUT = 10.0
 """Seconds for the agent to end a cutover, which it gives up after `DRAIN_TIMEOUT`."""

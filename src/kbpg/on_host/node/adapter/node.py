@@ -240,6 +240,15 @@ class Store:
     def has_sync_state(self) -> bool:
         return not self._ha.cluster.sync.is_empty
 
+    @property
+    def final_sync_state(self) -> Document | None:
+        """The /sync key, once no holder of the leader lock can change it. None while the store is unreachable."""
+        cluster = self._ha.dcs.cluster
+        if not cluster or not cluster.is_unlocked() or cluster.sync.is_empty:
+            return None
+        # Patroni 3 has no quorum: each of its synchronous standbys has every commit
+        return {"members": cluster.sync.members, "quorum": getattr(cluster.sync, "quorum", 0)}
+
     def write_sync_state(self, leader: str, standbys: list[str], quorum: int) -> None:
         """This needs Patroni 4."""
         self._ha.dcs.write_sync_state(leader, standbys, quorum, version=self._ha.cluster.sync.version)

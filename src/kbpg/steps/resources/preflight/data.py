@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
+from kbpg.cluster.outage.reader import OutageReader
+from kbpg.cluster.outage.refusals import why_not_start
+from kbpg.cluster.outage.state import Outage
+from kbpg.cluster.outage.verdict import decide
+from kbpg.common.local import format_kbpg_command
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.inventory.model import Inventory
 from kbpg.services.data_directory import (
@@ -19,6 +25,7 @@ from kbpg.services.data_directory import (
 )
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SPEC
 from kbpg.services.layout import CONTAINER_DATA_PATH, PATRONI, Layout
+from kbpg.services.machine import SystemFact
 from kbpg.services.missing_data import find_unmounted_volume
 from kbpg.services.patroni import NodeFact
 from kbpg.steps.resources.adoption import (
@@ -84,11 +91,13 @@ def check_data_directory(subject: PreflightSubject) -> PreflightProblem | None:
         return PreflightProblem(
             why, f"if this is your cluster, set cluster.name: {record.cluster}; otherwise {leave}", detail
         )
+    if record.cluster and (outage := _find_outage(subject)):
+        advice = decide(outage).advice(format_kbpg_command(inventory.path))
+        return PreflightProblem(why, f"keep this data until there is a primary; {advice}", detail)
     if record.cluster and not seen.readable:
-        hint = (
-            "this may be the only copy of the cluster's data: keep it, and see docs/emergencies.md#no-primary"
+        return PreflightProblem(
+            why, "kbpg diagnose shows whether a clone of the primary can replace it", detail
         )
-        return PreflightProblem(why, hint, detail)
     if not record.cluster and seen.path == data_directory_fact(inventory).mount:
         hint = f"{leave}; to adopt its cluster, first move it into pgdata ({PREPARATION_GUIDE})"
         return PreflightProblem(why, hint, detail)
@@ -156,35 +165,31 @@ def patroni_node_fact(inventory: Inventory) -> NodeFact:
     return NodeFact(inventory.ports.patroni)
 
 
-def check_majority_has_data(subject: PreflightSubject) -> PreflightProblem | None:
-    """A recorded cluster has a primary, or a majority of the db hosts have its data.
-
-    A majority of empty hosts would form a quorum without those that have the data. If there is a primary, they only
-    clone it. Hosts whose state is unknown do not count as empty.
-    """
-    inventory = subject.inventory
-    records = subject.get_fact_by_host(cluster_record_fact(inventory), db=True).values()
+def _find_outage(subject: PreflightSubject) -> Outage | None:
+    """Return None unless the cluster has been initialized, and no node reports itself as its primary."""
+    context, facts = subject.context, subject.facts
+    records = subject.get_fact_by_host(cluster_record_fact(subject.inventory), db=True).values()
     recorded = {Ownership.from_record(record.text).system_identifier for record in records if record} - {""}
-    nodes = subject.get_fact_by_host(patroni_node_fact(inventory), db=True).values()
-    if not recorded or any(node.is_primary and node.system_identifier in recorded for node in nodes):
+    nodes = subject.get_fact_by_host(patroni_node_fact(subject.inventory), db=True).values()
+    has_primary = any(node.is_primary and node.system_identifier in recorded for node in nodes)
+    if context is None or not recorded or has_primary:
         return None
-    states = subject.get_fact_by_host(data_directory_fact(inventory), db=True)
-    states = {name: state for name, state in states.items() if not inventory.topology.is_replica_only(name)}
-    without = [name for name, state in states.items() if state.system_identifier not in recorded]
-    holding = [name for name in states if name not in without]
-    if 2 * len(without) < len(inventory.topology.voters):
+    unreachable = frozenset(name for name in context.host_names if facts.get_error(SystemFact(), name))
+    return replace(OutageReader(context, facts, unreachable).read(), primaries=())
+
+
+def check_majority_has_data(subject: PreflightSubject) -> PreflightProblem | None:
+    """A recorded cluster has a primary, or this host has its data, or a majority of the db hosts do."""
+    outage = _find_outage(subject)
+    refused = why_not_start(outage, subject.host.name) if outage else None
+    if outage is None or refused is None:
         return None
-    options = " ".join(f"--without {name}" for name in without)
-    path = ownership_record_path(inventory.cluster.base_dir)
-    return PreflightProblem(
-        f"there is no primary, and {', '.join(without)} {'has' if len(without) == 1 else 'have'} no data of the "
-        f"recorded cluster (system identifier {'/'.join(sorted(recorded))}): a majority of the db hosts must have it",
-        f"bring back the hosts with the data, or run `kbpg consensus rebuild {options}` and then kbpg again to "
-        "clone the empty hosts"
-        if holding
-        else f"bring back the hosts with the data; to create a new, empty cluster, run `docker rm -f {PATRONI}` "
-        f"and remove {path} on every db host",
-    )
+    hint = refused.hint or ""
+    if not any(node.is_readable for node in outage.voters):
+        path = ownership_record_path(subject.inventory.cluster.base_dir)
+        removal = f"run `docker rm -f {PATRONI}` and remove {path} on every db host"
+        hint += f"; to create a new, empty cluster, {removal}"
+    return PreflightProblem(refused.message, hint, refused.detail)
 
 
 def check_no_hidden_cluster(subject: PreflightSubject) -> PreflightProblem | None:

@@ -12,6 +12,7 @@ from kbpg.services.machine import DiskFact, HardwareFact
 from kbpg.services.missing_data import (
     LOST_VOLUME_ADVICE,
     data_in_use_fact,
+    describe_data_beneath_volume,
     link_target_fact,
     missing_link_target,
 )
@@ -139,7 +140,7 @@ def check_volumes_mounted(subject: PreflightSubject) -> PreflightProblem | None:
 def _running_beneath_volume(host: str, point: str) -> PreflightProblem:
     new_point = "/mnt/kbpg" + re.sub(r"[^A-Za-z0-9]", "-", point)
     return PreflightProblem(
-        f"{point} is in /etc/fstab but not mounted, and PostgreSQL is running on the directory beneath it",
+        describe_data_beneath_volume(point),
         "do not mount it there or reboot, which would hide the live data; on the host, give it another mount point: "
         f"`{change_mount_point_command(point, new_point)}`; then run `kbpg move-data --to {new_point} --host {host}`",
     )

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from kbpg.cluster.outage.reader import outage_facts
 from kbpg.common.errors import PreflightFailed
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown
 from kbpg.engine.model import Change, Requirement, Runtime
 from kbpg.inventory.hosts import Host
 from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact
-from kbpg.services.data_directory import cluster_record_fact, data_directory_fact
-from kbpg.services.docker import DB_CONTAINERS
+from kbpg.services.data_directory import cluster_record_fact
 from kbpg.services.machine import ClockFact, DiskFact, HardwareFact, SystemFact
-from kbpg.services.missing_data import volume_facts
 from kbpg.services.volumes import MissingVolumesFact
 from kbpg.steps.resources.adoption import AdoptionCheck
 from kbpg.steps.resources.files import DirectoryFact
@@ -24,7 +23,6 @@ from kbpg.steps.resources.preflight.data import (
     check_majority_has_data,
     check_no_hidden_cluster,
     check_system_identifiers,
-    patroni_node_fact,
 )
 from kbpg.steps.resources.preflight.hardware import (
     check_disks,
@@ -106,18 +104,13 @@ class Preflight(Requirement):
             yield host.name, SystemFact()
             yield host.name, ConnectivityFact.for_source_host(inventory, host)
             yield host.name, ClockFact(inventory.prepare.max_clock_skew)
-        for host in inventory.db:
-            yield host.name, cluster_record_fact(inventory)
-            if self._host.role == "db":
-                yield host.name, data_directory_fact(inventory)
-                yield host.name, patroni_node_fact(inventory)
-                yield from ((host.name, fact) for fact in volume_facts(context))
-                yield host.name, DB_CONTAINERS
-                if self._adopting:
-                    yield from (
-                        (host.name, fact)
-                        for fact in AdoptionCheck(context, Facts(FactStore(), "")).required_facts()
-                    )
+        yield from ((host.name, cluster_record_fact(inventory)) for host in inventory.db)
+        if self._host.role != "db":
+            return
+        yield from ((name, fact) for name, facts in outage_facts(context).items() for fact in facts)
+        if self._adopting:
+            adoption_facts = AdoptionCheck(context, Facts(FactStore(), "")).required_facts()
+            yield from ((host.name, fact) for host in inventory.db for fact in adoption_facts)
 
     def _run_checks(self, facts: Facts) -> dict[str, PreflightProblem | None]:
         subject = self._build_subject(facts)

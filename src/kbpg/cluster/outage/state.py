@@ -1,0 +1,215 @@
+"""What is known about a cluster that may have no primary."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+from kbpg.common.wal import format_lsn
+
+
+@dataclass(frozen=True, order=True)
+class WalPosition:
+    """A WAL position, ordered by timeline and then by LSN. `lsn` is in bytes."""
+
+    timeline: int
+    lsn: int
+    identifier: str = ""
+    was_primary: bool = field(default=False, compare=False)
+
+    def __str__(self) -> str:
+        return f"timeline {self.timeline}, {format_lsn(self.lsn)}"
+
+    def is_ahead_of(self, other: WalPosition) -> bool:
+        return (self.timeline, self.lsn) > (other.timeline, other.lsn)
+
+
+class Data(Enum):
+    READABLE = auto()
+    NOT_CREATED = auto()
+    """The cluster is still being installed, so this node has never had a commit."""
+    EMPTY = auto()
+    UNMOUNTED = auto()
+    UNREADABLE = auto()
+    UNREACHABLE = auto()
+
+
+class Service(Enum):
+    """The state of Patroni and PostgreSQL on a node."""
+
+    RUNNING = auto()
+    NOT_READY = auto()
+    """Patroni's container runs, or may run, but PostgreSQL does not respond."""
+    STOPPED = auto()
+    NO_CONTAINER = auto()
+
+
+class Member(Enum):
+    """The state of the consensus store's member on a node's host."""
+
+    RUNNING = auto()
+    STOPPED = auto()
+    """It has its data, and only needs to be started."""
+    UNAVAILABLE = auto()
+
+
+class Store(Enum):
+    """The value completes a sentence about the store."""
+
+    WORKING = "has a quorum"
+    NO_QUORUM = "has no quorum"
+    LOST = "has lost its data on half or more of the db hosts"
+    NO_KEYS = "does not have the cluster's keys"
+    FULL = "is full, and rejects writes"
+    ALARM = "has raised an alarm, and rejects writes"
+
+
+@dataclass(frozen=True)
+class Node:
+    """`problem` is why it cannot be promoted now. A stopped node has a `position` only if its disk was read."""
+
+    name: str
+    data: Data
+    service: Service = Service.NOT_READY
+    member: Member = Member.UNAVAILABLE
+    position: WalPosition | None = None
+    votes: bool = True
+    problem: str | None = None
+    mount_command: str | None = None
+
+    @property
+    def is_readable(self) -> bool:
+        return self.data is Data.READABLE
+
+    @property
+    def may_hide_commits(self) -> bool:
+        """An empty directory may be the mount point of a volume that returns."""
+        return self.votes and self.data not in (Data.READABLE, Data.NOT_CREATED)
+
+    @property
+    def is_candidate(self) -> bool:
+        return self.votes and self.is_readable and self.service is Service.RUNNING and bool(self.position)
+
+    @property
+    def can_be_started(self) -> bool:
+        is_stopped = self.service in (Service.STOPPED, Service.NO_CONTAINER) or self.member is Member.STOPPED
+        return self.votes and self.is_readable and is_stopped
+
+    def __str__(self) -> str:
+        return f"{self.name}: {'; '.join(str(each) for each in (self.position, self.problem) if each)}"
+
+
+@dataclass(frozen=True)
+class SyncState:
+    """Patroni's /sync key: any `quorum` + 1 of the `members` together have every acknowledged commit.
+
+    The former primary is a member like any other, because a replica that is promoted rewrites the key only later.
+    """
+
+    members: frozenset[str]
+    quorum: int
+
+    def is_covered_by(self, names: Collection[str]) -> bool:
+        return len(self.members.intersection(names)) > self.quorum
+
+
+@dataclass(frozen=True)
+class Outage:
+    nodes: tuple[Node, ...]
+    store: Store
+    store_title: str = "etcd"
+    manages_store: bool = True
+    sync: SyncState | None = None
+    """None unless a node has read it from a working store after the leader lock had expired."""
+    primaries: tuple[str, ...] = ()
+    unseen_primary: str | None = None
+    """The evidence that a primary may be running where kbpg cannot reach it."""
+    followers: tuple[str, ...] = ()
+    """The nodes that are streaming from a primary."""
+    is_locked: bool = False
+    is_paused: bool = False
+    is_standby_site: bool = False
+    chosen: str | None = None
+    """The node that kbpg has allowed to take the lock in an empty store."""
+    lost_members: tuple[str, ...] = ()
+    """Unreachable hosts that vote in the store, but are not among the voters of `nodes`, as during an upgrade."""
+    reaches_all_proxies: bool = True
+    has_backups: bool = False
+
+    @property
+    def store_problem(self) -> str:
+        return f"{self.store_title} {self.store.value}"
+
+    @property
+    def voters(self) -> list[Node]:
+        return [node for node in self.nodes if node.votes]
+
+    @property
+    def is_installed(self) -> bool:
+        return any(node.data is not Data.NOT_CREATED for node in self.voters)
+
+    @property
+    def needs_start_for_quorum(self) -> bool:
+        """Whether the store has no quorum, but would have one with the members that are only stopped."""
+        stopped = [node for node in self.voters if node.can_be_started and node.member is Member.STOPPED]
+        running = [node for node in self.voters if node.member is Member.RUNNING]
+        is_majority = 2 * (len(stopped) + len(running)) > len(self.voters)
+        return self.store is Store.NO_QUORUM and bool(stopped) and is_majority
+
+    @property
+    def can_resume(self) -> bool:
+        """False if the store must be started or rebuilt before it can record the end of a pause."""
+        return not (self.store in (Store.LOST, Store.NO_KEYS) or self.needs_start_for_quorum)
+
+    def node(self, name: str) -> Node:
+        return next(node for node in self.nodes if node.name == name)
+
+    @property
+    def best_candidate(self) -> Node | None:
+        """The most advanced node that can be promoted now."""
+        return _most_advanced([node for node in self.nodes if node.is_candidate])
+
+    @property
+    def most_advanced_voter(self) -> Node | None:
+        return _most_advanced(self.voters)
+
+    @property
+    def has_several_clusters(self) -> bool:
+        return len({node.position.identifier for node in self.nodes if node.position}) > 1
+
+    def only_node_with_data(self, without: Collection[str]) -> Node | None:
+        """Such a node can become the primary of an empty store even if its position cannot be read."""
+        nodes = [node for node in self.voters if node.data in (Data.READABLE, Data.UNREADABLE)]
+        is_alone = len(nodes) == 1 and set(self.at_risk_if_rebuilt) <= {nodes[0].name, *without}
+        return nodes[0] if is_alone else None
+
+    def nodes_ahead_of(self, candidate: Node) -> list[Node]:
+        own = candidate.position
+        return [node for node in self.nodes if own and node.position and node.position.is_ahead_of(own)]
+
+    @property
+    def unread_voters(self) -> list[Node]:
+        return [node for node in self.voters if node.position is None and node.data is not Data.NOT_CREATED]
+
+    def at_risk_if_promoted(self, candidate: Node) -> list[Node]:
+        """Return the nodes that may have commits that `candidate` lacks."""
+        ahead = self.nodes_ahead_of(candidate)
+        covered = [node.name for node in self.voters if node.position and node not in ahead]
+        if self.sync and self.sync.is_covered_by(covered):
+            return ahead
+        return [*ahead, *self.unread_voters]
+
+    @property
+    def at_risk_if_rebuilt(self) -> list[str]:
+        """A new store has no /sync key. A running primary has every commit, unless another one runs out of reach."""
+        nodes = [node for node in self.nodes if node.may_hide_commits]
+        if self.primaries:
+            nodes = [node for node in nodes if node.data is Data.UNREACHABLE]
+        return [*(node.name for node in nodes), *self.lost_members]
+
+
+def _most_advanced(nodes: Collection[Node]) -> Node | None:
+    """A former primary wins a tie."""
+    ranks = {node: (at.timeline, at.lsn, at.was_primary) for node in nodes if (at := node.position)}
+    return max(ranks, key=lambda node: ranks[node], default=None)
