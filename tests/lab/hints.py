@@ -32,6 +32,7 @@ class Terminal:
         self.output = ran.stdout + ran.stderr
         print(f"$ {command} ({time.monotonic() - started:.0f} s)\n{self.output}", flush=True)
         assert code in (None, ran.returncode), self.output
+        return ran.returncode
 
     def _printed(self, pattern):
         found = re.search(pattern, self.output)
