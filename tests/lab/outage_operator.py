@@ -68,7 +68,8 @@ class Operator:
         """Return once `diagnose` reports a healthy cluster."""
         terminal = Terminal(self.lab)
         while command := self._await_advice():
-            assert len(self.commands) < GIVE_UP_COMMANDS, f"no way out: {self.commands}"
+            is_hopeless = len(self.commands) >= GIVE_UP_COMMANDS or self.failed_commands[-1:] == [command]
+            assert not is_hopeless, f"no way out: {self.commands}"
             self.commands.append(command)
             if terminal.run(command if "--yes" in command else f"{command} --yes", code=None) != 0:
                 self.failed_commands.append(command)
