@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.verdict import ClusterVerdict
-from kbpg.cluster.outage.state import Store
+from kbpg.cluster.outage.state import Data, Store
 from kbpg.cluster.outage.verdict import Command, Remedy, decide, describe_nodes
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import NO_PRIMARY_REMEDY, Check, Observation, observe_problems
@@ -38,13 +38,15 @@ def check_no_primary(snapshot: Snapshot) -> Iterable[Observation]:
     if health.verdict is ClusterVerdict.UNKNOWN and any(m.state == "streaming" for m in health.state.members):
         return  # there is one, but kbpg cannot reach it
     verdict = decide(snapshot.outage)
+    # No finding about a service explains this if a node's data is the problem
+    has_lost_data = any(node.data in (Data.EMPTY, Data.UNREADABLE) for node in snapshot.outage.voters)
     yield Observation(
         CLUSTER,
         verdict.cause,
         tuple(describe_nodes(snapshot.outage)),
         verdict.advice("{kbpg}"),
         repair=_start_repair(snapshot, verdict.command),
-        about=tuple(snapshot.context.db_names),
+        about=(CLUSTER,) if has_lost_data else tuple(snapshot.context.db_names),
     )
 
 
