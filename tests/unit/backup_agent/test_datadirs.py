@@ -165,3 +165,11 @@ def test_only_a_streaming_replica_drops_the_markers_of_a_restore(disk, monkeypat
     monkeypatch.setattr(cluster, "local_status", lambda: status)
     promotion.remove_inherited_markers()
     assert [marker.exists() for marker in markers] == [not removed] * 2
+
+
+def test_a_pg_control_of_zeros_neither_changes_the_stanza_nor_stays_for_ever(disk):
+    stanza = host.own_stanza()
+    for directory in (host.DATA, disk / f"pgdata.before-{STAMP}"):
+        (data(directory) / "global" / "pg_control").write_bytes(bytes(8192))
+    assert host.own_stanza() == stanza
+    assert datadirs.discard_set_aside_data("pgdata.before") == [f"pgdata.before-{STAMP}"]

@@ -8,6 +8,7 @@ from tests.fakes.outage_hosts import OutageHosts
 from tests.fakes.small_cluster import DATABASES, context, knowing
 
 from kbpg.capabilities.backup.operations.restore_copy import _check_restore_without_primary
+from kbpg.cluster.outage.reader import describe_missing_primary
 from kbpg.common.errors import Refused
 from kbpg.operations import etcd_space
 from kbpg.services.etcd import NO_SPACE_ALARM
@@ -135,3 +136,15 @@ def test_a_restore_reports_only_the_cause_if_no_node_has_usable_data(cluster):
     for name in DATABASES:
         cluster.set_identifier(name, "")
     assert check_restore(cluster) == ["there is no primary: no node has readable data"]
+
+
+# --- Plans and timeouts ---
+
+
+def test_a_plan_gets_the_cause_and_the_way_out_only_without_a_primary(cluster):
+    cluster.stop_patroni("db-1")
+    cause, hint = describe_missing_primary(cluster.runtime())
+    assert cause == "there is no primary: db-1 is stopped"
+    assert hint.endswith("apply-all --host db-1")
+    cluster.set_status("db-2", role="primary")
+    assert describe_missing_primary(cluster.runtime()) == []

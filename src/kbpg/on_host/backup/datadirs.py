@@ -49,9 +49,12 @@ def _move_data_directory(source: Path, destination: Path) -> None:
 
 
 def _has_primary(directory: Path) -> bool:
-    """Return whether the cluster that a directory belongs to has a running primary."""
+    """Return whether the cluster that a directory belongs to has a running primary.
+
+    A pg_control of zeros counts as this cluster's, as a missing one does.
+    """
     identifier = str(host.control_data(directory).identifier)
-    return cluster.primary() is not None and identifier == host.system_identifier_of(host.own_stanza())
+    return cluster.primary() is not None and identifier in ("0", host.system_identifier_of(host.own_stanza()))
 
 
 def force_delete_copy(directory: Path) -> None:

@@ -144,12 +144,12 @@ def control_data(directory: Path) -> ControlData:
 
 def own_stanza() -> str:
     """Return the cluster's stanza, as archive.sh names it; the last known one if the data directory is lost."""
-    try:
-        return f"{settings().cluster}-{control_data(DATA).identifier}"
-    except AgentError:
-        if known := read_state("state").get("stanza"):
-            return str(known)
-        raise
+    with suppress(AgentError):
+        if identifier := control_data(DATA).identifier:  # a power loss can leave zeros
+            return f"{settings().cluster}-{identifier}"
+    if known := read_state("state").get("stanza"):
+        return str(known)
+    raise AgentError(f"{DATA} is not a PostgreSQL data directory")
 
 
 def system_identifier_of(stanza: str) -> str:
