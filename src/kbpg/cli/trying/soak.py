@@ -44,7 +44,7 @@ def run_soak(
     lab = require_lab_or_confirmation(inventory, confirmation)
     if inventory.backup is None:
         raise UsageError("soak: the inventory has no `backup:`")
-    if not inventory.has_failover:
+    if not (inventory.has_failover or inventory.site):
         raise UsageError("soak: the cluster has no replica to fail over to")
     if inventory.cluster.synchronous == "off":
         raise UsageError(
