@@ -220,9 +220,8 @@ class OutageReader:
             return None
         for proxy in context.proxy_names:
             servers = self._facts.get_or_none(HaproxyFact(context.inventory.ports.stats), proxy) or ()
-            if up := out_of_reach.intersection(
-                each.name.removesuffix(OLD_SUFFIX) for each in servers if each.is_up
-            ):
+            servers_up = {each.name.removesuffix(OLD_SUFFIX) for each in servers if each.is_up}
+            if up := out_of_reach & servers_up:
                 return f"HAProxy on {proxy} reports {min(up)} as up, so it is running and may be the primary"
         addresses = {str(host.address) for host in context.inventory.db if host.name not in out_of_reach}
         if followers := [name for name, sender in self._read_senders().items() if sender not in addresses]:
