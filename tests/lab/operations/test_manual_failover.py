@@ -40,41 +40,43 @@ def test_manual_failover_promotes_only_a_node_with_every_acknowledged_write(clus
 
 
 @pytest.fixture
-def lab(cluster):
-    yield cluster
+def cleared_fstab(cluster):
+    yield
     cluster.everywhere("touch /etc/fstab; sed -i /test-disk/d /etc/fstab", DB)
 
 
 @pytest.mark.layout("etcd")
-def test_nodes_without_their_volumes_may_have_acknowledged_writes(lab):
-    primary, replica, behind = primary_and_replicas(lab)
-    hide_acknowledged_writes(lab, primary, replica, behind)
+@pytest.mark.usefixtures("cleared_fstab")
+def test_nodes_without_their_volumes_may_have_acknowledged_writes(cluster):
+    primary, replica, behind = primary_and_replicas(cluster)
+    hide_acknowledged_writes(cluster, primary, replica, behind)
 
-    terminal = Terminal(lab)
+    terminal = Terminal(cluster)
     terminal.run(f"kbpg failover --to {behind} --yes", code=1)
     assert f"may have commits that {behind} lacks" in terminal.output
     assert "no data loss" not in terminal.output
-    assert role(lab, behind) == "replica"
+    assert role(cluster, behind) == "replica"
 
-    mount_as_printed(lab, terminal, primary, replica)
-    assert_writes_are_back(lab)
+    mount_as_printed(cluster, terminal, primary, replica)
+    assert_writes_are_back(cluster)
 
 
 @pytest.mark.layout("etcd")
-def test_a_rebuild_waits_for_the_nodes_without_their_volumes(lab):
-    primary, replica, behind = primary_and_replicas(lab)
-    hide_acknowledged_writes(lab, primary, replica, behind)
-    lab.everywhere("docker kill etcd", DB)
+@pytest.mark.usefixtures("cleared_fstab")
+def test_a_rebuild_waits_for_the_nodes_without_their_volumes(cluster):
+    primary, replica, behind = primary_and_replicas(cluster)
+    hide_acknowledged_writes(cluster, primary, replica, behind)
+    cluster.everywhere("docker kill etcd", DB)
 
-    terminal = Terminal(lab)
+    terminal = Terminal(cluster)
     terminal.run("kbpg consensus rebuild --yes", code=1)
     assert "may have commits that the other nodes lack" in terminal.output
     assert set(re.findall(r"--without (\S+)", terminal.output)) == {primary, replica}
-    assert psql(lab, behind, "select pg_is_in_recovery()") == "t"
+    assert psql(cluster, behind, "select pg_is_in_recovery()") == "t"
 
-    mount_as_printed(lab, terminal, primary, replica)
+    mount_as_printed(cluster, terminal, primary, replica)
     terminal.run("kbpg consensus rebuild --yes")
-    assert_writes_are_back(lab)
+    assert_writes_are_back(cluster)
 
 
 def hide_acknowledged_writes(lab, primary, replica, behind):

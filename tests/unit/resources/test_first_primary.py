@@ -132,7 +132,7 @@ def test_a_limit_must_include_the_chosen_node_and_every_member_to_reset(states, 
 
 def test_only_a_reset_needs_every_host():
     assert fix("down empty empty", ["db-2"]) == ["db-2"]
-    with pytest.raises(Refused, match="cannot be rebuilt while a db host is unreachable") as caught:
+    with pytest.raises(Refused, match="db-1 may have commits") as caught:
         fix("down lost lost")
     assert caught.value.hint.startswith("bring db-1 back")
     assert caught.value.hint.endswith("kbpg consensus rebuild --without db-1")

@@ -161,10 +161,9 @@ class FirstPrimary(Resource):
         context = runtime.context
         if loss is None:
             return
-        if loss.lost and self._inspector.facts.keys() - runtime.hosts.keys():
-            raise refusal(
-                read_outage(runtime), f"{loss}, and cannot be rebuilt while a db host is unreachable"
-            )
+        if loss.lost and (down := [name for name in self._inspector.facts if name not in runtime.hosts]):
+            problem = f"{loss}, and {', '.join(down)} may have commits that the other nodes lack"
+            raise refusal(read_outage(runtime), problem)
         chosen = choose_first_primary(runtime)
         excluded = [name for name in context.topology.voters if name not in context.scope]
         if chosen in excluded or (loss.lost and excluded):
