@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from tests.fakes.small_cluster import context
 
 from kbpg.drills.lab.images import configured_ca_bundle
+from kbpg.drills.lab.standin import DEBIAN, local_name
 from kbpg.services.layout import patroni_image_name
 from kbpg.steps.images import PROMETHEUS_IMAGE, prometheus_image
 
@@ -59,7 +60,8 @@ def server_image() -> str:
     """Return the Prometheus image, building it if this lab has not needed it yet."""
     if docker("image", "inspect", PROMETHEUS_IMAGE).returncode:
         bundle = configured_ca_bundle()
-        settings = f"build: {{network: host{f', ca_bundle: {bundle}' if bundle else ''}}}"
+        build = f"network: host, ca_bundle: {bundle or 'null'}, images: {{debian: '{local_name(DEBIAN)}'}}"
+        settings = f"build: {{{build}}}"
         spec = prometheus_image(context(f"{settings}\nmonitoring: {{}}\n"))
         built = subprocess.run(
             spec.build_command(),

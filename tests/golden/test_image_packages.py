@@ -11,7 +11,7 @@ from tests.fakes.small_cluster import context
 from tests.golden.containers import docker
 
 from kbpg.common.errors import HostError
-from kbpg.drills.lab.images import DEBIAN
+from kbpg.drills.lab.standin import DEBIAN, local_name
 from kbpg.engine.transport.controller import LocalHost
 from kbpg.steps.images import patroni_image, pgbouncer_image
 from kbpg.steps.resources.image_build import ImageSpec, build_image
@@ -53,11 +53,12 @@ def _remove_images() -> Iterator[None]:
 
 def build(spec: ImageSpec) -> list[str]:
     """Without the cache, because a cached instruction prints no warning."""
-    return build_image(LocalHost(), replace(spec, options=("--network", "none", "--no-cache")), print)
+    spec = replace(spec, options=("--network", "none", "--no-cache"), allows_stand_ins=True)
+    return build_image(LocalHost(), spec, print)
 
 
 def create_base(name: str, script: str) -> None:
-    dockerfile = f"FROM {DEBIAN}\nCOPY script /\nRUN sh -e /script\n"
+    dockerfile = f"FROM {local_name(DEBIAN)}\nCOPY script /\nRUN sh -e /script\n"
     files = {"Dockerfile": dockerfile.encode(), "script": (LOCAL_SOURCE + script).encode()}
     build(ImageSpec(name, "", lambda: files))
 

@@ -20,14 +20,15 @@ from kbpg.credentials.certificates.issuing import (
     new_key,
 )
 from kbpg.credentials.certificates.parsing import SERVER, CertificateRequirements
-from kbpg.drills.lab.images import DEBIAN, ensure_base_images
+from kbpg.drills.lab.images import ensure_base_images
 from kbpg.drills.lab.lab import NETWORK
+from kbpg.drills.lab.standin import DEBIAN, local_name
 
 MAJOR = 18
 """The stand-in for PostgreSQL 16 has no LDAP."""
 IMAGE = "kbpg-test-slapd"
-DOCKERFILE = f"""\
-FROM {DEBIAN}
+DOCKERFILE = """\
+FROM {base}
 RUN apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends slapd
 """
 LDAP_PASSWORD = "only-in-the-directory"
@@ -131,8 +132,9 @@ class Clients:
 def clients_and_directory(lab, directory):
     lab.set("versions", postgresql=MAJOR, pgvector=ensure_base_images(print, MAJOR))
     if docker("image", "inspect", IMAGE).returncode:
+        dockerfile = DOCKERFILE.format(base=local_name(DEBIAN))
         built = docker(
-            "build", "--network", "host", "-t", IMAGE, "-", stdin=DOCKERFILE.encode(), deadline=300
+            "build", "--network", "host", "-t", IMAGE, "-", stdin=dockerfile.encode(), deadline=300
         )
         assert built.returncode == 0, built.stdout + built.stderr
     with container(IMAGE, ("sh", "-c", START), {}, f"-v{directory}:/ldap:ro", network=NETWORK) as slapd:

@@ -25,6 +25,8 @@ from pytest_socket import socket_allow_hosts
 from tests.conftest import LOOPBACK
 
 from kbpg.drills.lab.lab import status
+from kbpg.drills.lab.standin import local_name, stand_in_name
+from kbpg.drills.lab.standin_postgresql import pgvector_tag
 from kbpg.inventory.services import DEFAULT_MODE
 from kbpg.services.saved_logs import RETIRED_PREFIX
 
@@ -59,6 +61,22 @@ class CommandResult:
 def host_addresses(directory: Path) -> dict[str, str]:
     found = {host.name: host.address for host in status(directory).hosts}
     return {**found, VIRTUAL: f"{found[HOSTS[0]].rpartition('.')[0]}.{VIRTUAL_NUMBER}"}
+
+
+def public_pgvector_image(settings):
+    versions = settings.get("versions") or {}
+    return pgvector_tag(versions.get("postgresql", 16), versions.get("pgvector", "0.8.1"))
+
+
+def select_pgvector_image(settings, before):
+    """A stand-in in `build.images` does not follow `versions` by itself. A test's own base image stays."""
+    public = public_pgvector_image(settings)
+    images = (settings.get("build") or {}).get("images") or {}
+    if public == before or images.get("pgvector") not in (None, stand_in_name(before)):
+        return
+    images.pop("pgvector", None)
+    if local_name(public) != public:
+        settings["build"]["images"] = images | {"pgvector": local_name(public)}
 
 
 class Lab:
@@ -118,7 +136,9 @@ class Lab:
     def edited(self, path: Path, change: Callable[[dict[str, Any]], None]) -> Path:
         """Write a modified copy of the inventory. Put it next to the original, so that relative paths still work."""
         settings = yaml.safe_load(self.inventory.read_text())
+        before = public_pgvector_image(settings)
         change(settings)
+        select_pgvector_image(settings, before)
         path.write_text(yaml.safe_dump(settings, sort_keys=False))
         return path
 
@@ -128,6 +148,10 @@ class Lab:
 
     def set(self, section, **keys):
         self.edited(self.inventory, lambda settings: settings.setdefault(section, {}).update(keys))
+
+    def set_images(self, **names):
+        """Replace some base images, and keep the lab's stand-ins for the others."""
+        self.set("build", images=self.settings["build"].get("images", {}) | names)
 
     def unset(self, section):
         self.edited(self.inventory, lambda settings: settings.pop(section))

@@ -13,7 +13,8 @@ import psycopg
 from tests.lab.harness import DB, PROXIES
 
 from kbpg.drills.lab.docker import NETWORK, docker, inspect
-from kbpg.drills.lab.standin_postgresql import PG16_14, build_pgvector_image
+from kbpg.drills.lab.standin import stand_in_name
+from kbpg.drills.lab.standin_postgresql import PG16_14, build_pgvector_image, pgvector_tag
 
 SCHEMA = """
 create table orders (id bigint generated always as identity primary key, client int, n int, touched int default 0,
@@ -194,7 +195,7 @@ class PlainServer:
     """A PostgreSQL 15 on the lab's network. `shop` owns the database `shop` and may replicate."""
 
     NAME = "kbpg-import-source"
-    IMAGE = f"pgvector/pgvector:{PG16_14.pgvector}-pg15-trixie"
+    IMAGE = stand_in_name(pgvector_tag(15, PG16_14.pgvector))
     START = (
         "initdb -D /tmp/data -U postgres -E UTF8 --locale=C.UTF-8 --auth-local=trust && "
         "echo 'host all all all scram-sha-256' >> /tmp/data/pg_hba.conf && "

@@ -7,6 +7,7 @@ from pathlib import Path
 from tests.lab.harness import DB, ENVIRONMENT, killed_on_exit
 
 from kbpg.drills.lab.images import PYTHON
+from kbpg.drills.lab.standin import local_name
 
 FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4 = "76ffc42", "1d8b9d5", "60160ab", "98a6183b"
 FORMAT_5, FORMAT_6, FORMAT_7 = "bced4ff0", "869668cc", "6cb6b6a0"
@@ -26,7 +27,7 @@ def extract_release(commit, source):
 
 def use_base_image_with_ca_bundle(cluster):
     """In earlier releases, PgBouncer does not start without a CA bundle, which the Debian image lacks."""
-    cluster.set("build", images={"debian": PYTHON})
+    cluster.set_images(debian=local_name(PYTHON))
 
 
 def install_release(cluster, commit, source):

@@ -11,7 +11,6 @@ HOST = PROXIES[1]
 HOME = "/opt/keybuzz/rsyslog"
 IMAGE = "lab-cache:rsyslog"
 DOCKERFILE = """
-FROM debian:trixie-slim
 COPY build-ca.crt /
 RUN if [ -s /build-ca.crt ]; then trust="-o Acquire::https::CAInfo=/build-ca.crt"; fi; \
     apt-get $trust update && apt-get $trust install -y --no-install-recommends rsyslog rsyslog-openssl
@@ -32,7 +31,7 @@ def start_rsyslog(cluster, directory):
     inventory = load(cluster.inventory)
     bundle = inventory.ca_bundle_path
     (directory / "build-ca.crt").write_bytes(bundle.read_bytes() if bundle else b"")
-    (directory / "Dockerfile").write_text(DOCKERFILE)
+    (directory / "Dockerfile").write_text(f"FROM {inventory.images.debian}{DOCKERFILE}")
     (directory / "rsyslog.conf").write_text(CONFIG)
     (directory / "received").touch()
     create_certificates(directory, cluster.addresses[HOST])

@@ -1,16 +1,29 @@
 """A virtual machine on a Docker network, and a lab in which it replaces one host."""
 
+import json
 import subprocess
 from contextlib import contextmanager
 from ipaddress import IPv4Network
 from pathlib import Path
 
-from tests.lab.harness import Lab
+from tests.lab.harness import ENVIRONMENT, KBPG, Lab
 
-from kbpg.drills.lab.docker import LABEL, NETWORK, PREFIX, ROLE_LABEL, build_image, docker, inspect, lab_id
+from kbpg.drills.lab.docker import (
+    LABEL,
+    NETWORK,
+    PREFIX,
+    ROLE_LABEL,
+    build_image,
+    choose_subnet,
+    docker,
+    inspect,
+    lab_id,
+    subnets_in_use,
+)
 from kbpg.drills.lab.images import ensure_base_images
-from kbpg.drills.lab.lab import SSH_KEY_FILE
-from kbpg.drills.lab.standin_postgresql import PORTABLE_PGVECTOR
+from kbpg.drills.lab.lab import SSH_KEY_FILE, ensure_ssh_key
+from kbpg.drills.lab.standin import DEBIAN, local_name
+from kbpg.drills.lab.standin_postgresql import PORTABLE_PGVECTOR, pgvector_tag
 
 IMAGE = "kbpg-lab-vm"
 CONTAINER = f"{PREFIX}vm"
@@ -20,6 +33,8 @@ BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
 BASE = "/opt/keybuzz"
 GUEST_PGVECTOR = PORTABLE_PGVECTOR
 """The stand-in for the current version needs AVX-512, which QEMU does not emulate."""
+GUEST_PGVECTOR_IMAGE = pgvector_tag(16, GUEST_PGVECTOR)
+OWN_NETWORK = "kbpg-single-host"
 
 
 class Guest:
@@ -35,7 +50,9 @@ class Guest:
     def create(self):
         ensure_base_images(print, pgvector=GUEST_PGVECTOR)
         context = Path(__file__).parent / "image"
-        build_image(context, context / "Dockerfile", IMAGE, network="host")
+        build_image(
+            context, context / "Dockerfile", IMAGE, args={"DEBIAN": local_name(DEBIAN)}, network="host"
+        )
         labels = [f"--label={LABEL}={lab_id(self.directory)}", f"--label={ROLE_LABEL}=extra"]
         key = (self.directory / f"{SSH_KEY_FILE}.pub").read_text().strip()
         options = [
@@ -100,6 +117,32 @@ class Guest:
         finally:
             docker("start", CONTAINER)
         self.await_boot()
+
+
+@contextmanager
+def guest_without_lab(directory):
+    """It has a network of its own, without a route out."""
+    ensure_ssh_key(directory)
+    docker(
+        "network", "create", "--internal", f"--subnet={choose_subnet(None, subnets_in_use())}", OWN_NETWORK
+    )
+    guest = Guest(directory, OWN_NETWORK)
+    try:
+        guest.create()
+        yield guest
+    finally:
+        guest.remove()
+        docker("network", "rm", OWN_NETWORK)
+
+
+def kbpg(guest, *words, fails=False):
+    """Run a command in the guest's directory, and return its JSON output."""
+    argv = [*KBPG, "--json", "--yes", *words]
+    done = subprocess.run(
+        argv, cwd=guest.directory, env=ENVIRONMENT, capture_output=True, text=True, timeout=1800, check=False
+    )
+    assert bool(done.returncode) == fails, done.stdout + done.stderr
+    return json.loads(done.stdout)
 
 
 class MixedLab(Lab):

@@ -3,9 +3,7 @@
 It needs no lab: the guest has a network of its own, without a route out.
 """
 
-import json
 import socket
-import subprocess
 from contextlib import suppress
 from dataclasses import asdict
 
@@ -13,16 +11,14 @@ import psycopg
 import pytest
 import yaml
 from pytest_socket import socket_allow_hosts
-from tests.lab.harness import ENVIRONMENT, KBPG, Lab
-from tests.vm.guest import BOOT_ID, GUEST_PGVECTOR, Guest
+from tests.lab.harness import Lab
+from tests.vm.guest import BOOT_ID, GUEST_PGVECTOR, GUEST_PGVECTOR_IMAGE, guest_without_lab, kbpg
 
-from kbpg.drills.lab.docker import choose_subnet, docker, subnets_in_use
-from kbpg.drills.lab.images import PYTHON, detect_build_settings
-from kbpg.drills.lab.lab import SSH_KEY_FILE, ensure_ssh_key
+from kbpg.drills.lab.images import detect_build_settings
+from kbpg.drills.lab.lab import SSH_KEY_FILE
 
 pytestmark = [pytest.mark.docker, pytest.mark.vm, pytest.mark.ordered, pytest.mark.timeout(3600)]
 
-NETWORK = "kbpg-single-host"
 NAME = "db-1"
 PGBOUNCER, POSTGRESQL = 6432, 5434
 UNITS = "docker chrony kbpg-firewall kbpg-containers"
@@ -30,25 +26,8 @@ UNITS = "docker chrony kbpg-firewall kbpg-containers"
 
 @pytest.fixture(scope="module")
 def guest(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("single-host")
-    ensure_ssh_key(directory)
-    docker("network", "create", "--internal", f"--subnet={choose_subnet(None, subnets_in_use())}", NETWORK)
-    machine = Guest(directory, NETWORK)
-    try:
-        machine.create()
+    with guest_without_lab(tmp_path_factory.mktemp("single-host")) as machine:
         yield machine
-    finally:
-        machine.remove()
-        docker("network", "rm", NETWORK)
-
-
-def kbpg(guest, *words, fails=False):
-    argv = [*KBPG, "--json", "--yes", *words]
-    done = subprocess.run(
-        argv, cwd=guest.directory, env=ENVIRONMENT, capture_output=True, text=True, timeout=1800, check=False
-    )
-    assert bool(done.returncode) == fails, done.stdout + done.stderr
-    return json.loads(done.stdout)
 
 
 def write_inventory(guest):
@@ -60,7 +39,7 @@ def write_inventory(guest):
     settings["prepare"] = {"firewall": "managed"}
     settings["ssh"] |= {"key": SSH_KEY_FILE, "known_hosts": guest.known_hosts.name, "connect_timeout": 60}
     settings["versions"]["pgvector"] = GUEST_PGVECTOR
-    settings["build"] |= asdict(detect_build_settings(guest.directory, PYTHON, print))
+    settings["build"] |= asdict(detect_build_settings(guest.directory, GUEST_PGVECTOR_IMAGE, print))
     path.write_text(yaml.safe_dump(settings))
 
 

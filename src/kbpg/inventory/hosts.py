@@ -32,6 +32,9 @@ from kbpg.inventory.types import (
 Role = Literal["db", "proxy"]
 
 
+LAB_KEY_COMMENT = "kbpg-lab"
+
+
 class SshSettings(Section):
     """SSH settings for all hosts; a host may override them."""
 

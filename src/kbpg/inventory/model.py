@@ -27,7 +27,7 @@ from kbpg.inventory.cdc import Publication, Slot
 from kbpg.inventory.consensus import STORE_PROFILES, StoreProfile
 from kbpg.inventory.document import Loc, Yaml11Boolean, ZeroPaddedNumber, format_value
 from kbpg.inventory.external_etcd import ExternalEtcd
-from kbpg.inventory.hosts import DbHost, Host, ProxyHost, Ssh, SshSettings
+from kbpg.inventory.hosts import LAB_KEY_COMMENT, DbHost, Host, ProxyHost, Ssh, SshSettings
 from kbpg.inventory.log_shipping import LogShipping
 from kbpg.inventory.maintenance import Maintenance
 from kbpg.inventory.monitoring import Monitoring
@@ -584,6 +584,17 @@ class Inventory(Section):
     def first_db(self) -> DbHost:
         """The db host that is the primary after the first install."""
         return self.topology.voter_hosts[0]
+
+    @property
+    def is_lab(self) -> bool:
+        """Whether it logs in with a key that `kbpg lab up` created, which only lab hosts accept."""
+        if self.ssh.key is None:
+            return False
+        try:
+            public_key = self.resolve_path(f"{self.ssh.key}.pub").read_text(encoding="utf-8")
+        except (OSError, ValueError):
+            return False
+        return public_key.endswith(f" {LAB_KEY_COMMENT}\n")
 
     @property
     def images(self) -> BaseImages:

@@ -38,11 +38,13 @@ def save(context: Context, controller: Writer, path: Path, report: Callable[[str
     pack = ["bash", "-o", "pipefail", "-c", 'docker save "$@" | gzip -1', "save", *(s.name for s in specs)]
     try:
         with tempfile.TemporaryDirectory(dir=path.parent) as directory:
-            image.build_images(
-                controller,
-                [s for s in specs if not image.reuse_existing_images(controller, [s], architecture)],
-                report,
-            )
+            missing = [
+                spec
+                for spec in specs
+                if not image.reuse_existing_images(controller, [spec], architecture)
+                or image.is_from_a_lab(controller, spec, spec.name)
+            ]
+            image.build_images(controller, missing, report)
             manifest = _manifest(controller, specs, architecture)
             archive, bundle = Path(directory, ARCHIVE), Path(directory, "bundle")
             with archive.open("wb") as file:

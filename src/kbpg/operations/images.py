@@ -18,7 +18,7 @@ from kbpg.steps import all_steps
 from kbpg.steps.images import with_build_revision
 from kbpg.steps.resources import image
 from kbpg.steps.resources.image import Images
-from kbpg.steps.resources.image_build import BUILD_TIMEOUT, BuildFailed, ImageSpec, with_tag
+from kbpg.steps.resources.image_build import BUILD_TIMEOUT, BuildFailed, ImageSpec, find_stand_ins, with_tag
 
 MAX_REASON = 300
 """Characters."""
@@ -126,6 +126,8 @@ def build_revision(runtime: Runtime, revision: str, *, pull: bool) -> Builds:
         _pull_base_images(runtime, builder)
     builds = Builds()
     new = cluster_images(with_revision(context, revision))
+    for spec, _ in new.values():
+        find_stand_ins(builder, spec)  # before any tag is moved
     saved = _save_previous_images(builder, [spec for spec, hosts in new.values() if builder.name in hosts])
     try:
         for name, (spec, _) in new.items():

@@ -42,6 +42,8 @@ LABEL_SMALLEST_TTL = "kbpg.smallest-ttl"
 """Label of the Patroni image: the smallest `ttl` that its Patroni accepts, in seconds."""
 LABEL_OMITTED_PATCHES = "kbpg.omitted-patches"
 """Label of the Patroni image, with `patch_patroni: auto`: the patches that it lacks, separated by spaces."""
+LABEL_STAND_IN = "kbpg.stand-in"
+"""Marks a lab's substitute for a public base image, and the images that were built with one."""
 LABEL_SPEC = "kbpg.spec"
 """Container label: the digest of the options it was started with."""
 
@@ -202,6 +204,7 @@ class Image:
     inputs: str
     revision: str = ""
     architecture: str = ""
+    is_stand_in: bool = False
 
 
 @dataclass(frozen=True)
@@ -228,7 +231,12 @@ class ImagesFact(ShellFact[Mapping[str, Image]]):
 
 def _parse_image(found: Mapping[str, Any]) -> Image:
     labels = found["Config"].get("Labels") or {}
-    return Image(labels.get(LABEL_INPUTS, ""), labels.get(LABEL_REVISION, ""), found.get("Architecture", ""))
+    return Image(
+        inputs=labels.get(LABEL_INPUTS, ""),
+        revision=labels.get(LABEL_REVISION, ""),
+        architecture=found.get("Architecture", ""),
+        is_stand_in=LABEL_STAND_IN in labels,
+    )
 
 
 def inspect_images(host: Reader, names: Iterable[str]) -> Mapping[str, Image]:

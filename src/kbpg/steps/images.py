@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import astuple, replace
 from functools import partial
 from pathlib import Path
 
@@ -110,6 +110,8 @@ def _image_spec(context: Context, name: str, template: str) -> ImageSpec:
         partial(_build_context_files, context, inventory, template),
         _docker_build_options(inventory),
         secret_args(inventory.build.args),
+        bases=astuple(inventory.images),
+        allows_stand_ins=inventory.is_lab,
     )
 
 

@@ -1,5 +1,6 @@
 # A lab host of the profile `testing`: Debian's testing suite, with Rust coreutils and sudo-rs as on Ubuntu 26.04.
-FROM kbpg-lab-host
+ARG BASE_IMAGE=kbpg-lab-host
+FROM ${BASE_IMAGE}
 ARG DEBIAN_FRONTEND=noninteractive
 ARG CHECK_VALID_UNTIL=true
 RUN find /etc/apt -type f \( -name '*.list' -o -name '*.sources' \) -exec sed -i 's/trixie/forky/g' {} + \

@@ -26,7 +26,7 @@ os.rename(path + ".new", path)
 
 def select_an_image_with_glibc_2_99(cluster):
     """kbpg finds it on the hosts as the previous image, and builds nothing."""
-    cluster.set("build", images={"pgvector": "kbpg-lab-pgvector:never-built"})
+    cluster.set_images(pgvector="kbpg-lab-pgvector:never-built")
     image = patroni_image(read_context(Options(chosen=cluster.inventory, capabilities=CAPABILITIES))[0])
     cluster.everywhere(
         f"""set -e

@@ -7,7 +7,8 @@ from tests.fakes.small_cluster import context
 from tests.golden.containers import docker
 from tests.lab.pgdg import FAULTS, future_pgdg
 
-from kbpg.drills.lab.images import choose_pgvector, configured_ca_bundle
+from kbpg.drills.lab.images import PYTHON, choose_pgvector, configured_ca_bundle
+from kbpg.drills.lab.standin import local_name
 from kbpg.drills.lab.standin_postgresql import pgvector_tag
 from kbpg.engine.transport.controller import LocalHost
 from kbpg.services.docker import LABEL_INPUTS
@@ -27,7 +28,7 @@ IMAGE, BASE = "kbpg-choice-test:image", "kbpg-choice-test:base"
 
 @pytest.fixture(scope="module")
 def pgdg():
-    docker("tag", pgvector_tag(16, choose_pgvector(print)), BASE)
+    docker("tag", local_name(pgvector_tag(16, choose_pgvector(print))), BASE)
     with future_pgdg(BASE) as source:
         yield source
     docker("rmi", IMAGE, BASE)
@@ -38,14 +39,15 @@ def image(request, *, running=None, revision="", pin="null", packages=""):
     bundle = configured_ca_bundle() or "null"
     settings = (
         f"backup: {{repositories: [{{type: host}}]}}\nversions: {{pgvector: {choose_pgvector(print)}, "
-        f"pgbackrest: {pin}}}\nbuild: {{network: host, ca_bundle: {bundle}, images: {{pgvector: '{BASE}'}}, "
+        f"pgbackrest: {pin}}}\nbuild: {{network: host, ca_bundle: {bundle}, "
+        f"images: {{pgvector: '{BASE}', python: '{local_name(PYTHON)}'}}, "
         f"patch_patroni: auto, packages: [{packages}]}}\n"
     )
     spec = checked_patroni_image(context(settings))
     installed = (Installed("db-1", "pgbackrest", running, spec.name, revision),) if running else ()
     files = {**spec.files(), "self-test/test": request.node.name.encode()}
     choice = replace(spec.pgbackrest, installed=installed)
-    return replace(spec, name=IMAGE, files=lambda: files, pgbackrest=choice)
+    return replace(spec, name=IMAGE, files=lambda: files, pgbackrest=choice, allows_stand_ins=True)
 
 
 def build(spec):

@@ -24,7 +24,8 @@ from tests.migration.servers import programs
 
 from kbpg.drills.lab.docker import docker, inspect
 from kbpg.drills.lab.images import ensure_base_images
-from kbpg.drills.lab.standin_postgresql import PG16_14, build_pgvector_image
+from kbpg.drills.lab.standin import local_name
+from kbpg.drills.lab.standin_postgresql import PG16_14, build_pgvector_image, pgvector_tag
 
 UPGRADE = ("upgrade", "--to", "18")
 SUITE_IMAGE = "kbpg-regression:pg17"
@@ -99,7 +100,7 @@ def obstacles(lab, *words):
 def build_suite_images():
     """The usual stand-in for 17 is a later release than the one for 18, and has other libraries."""
     ensure_base_images(print, 18, PG16_14.pgvector)
-    docker("tag", PlainServer.IMAGE.replace("pg15", "pg18"), SUITE_IMAGE.replace("17", "18"))
+    docker("tag", local_name(pgvector_tag(18, PG16_14.pgvector)), SUITE_IMAGE.replace("17", "18"))
     if not inspect("image", SUITE_IMAGE):
         with patch("kbpg.drills.lab.standin_postgresql.DEBIAN_MAJOR", 0):
             build_pgvector_image(SUITE_IMAGE, replace(PG16_14, minor="17.10"))
@@ -119,7 +120,7 @@ def test_the_database_of_the_regression_suite(lab, monkeypatch):
     required("KBPG_REGRESSION_SUITE")
     build_suite_images()
     lab.set("versions", postgresql=17, pgvector=PG16_14.pgvector)
-    lab.set("build", images={"pgvector": SUITE_IMAGE})
+    lab.set_images(pgvector=SUITE_IMAGE)
     lab.edit(databases=[{"name": "copy", "owner": "kb_app"}])
     lab.apply()
     inside = ["docker", "exec", "-i", f"kbpg-{lab.leader()}", "docker", "exec", "-i", "patroni"]

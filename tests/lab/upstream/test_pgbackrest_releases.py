@@ -49,7 +49,7 @@ def install_a_new_cluster(cluster):
     base = f"lab-cache:{uuid.uuid4().hex}"
     docker("tag", load(cluster.inventory).images.pgvector, base)
     cluster.wipe()
-    cluster.set("build", images={"pgvector": base})
+    cluster.set_images(pgvector=base)
     output = cluster.apply().output
     docker("rmi", base)
     until(lambda: cluster.json("backup", "list")["backups"], 120, "the first backup")

@@ -6,11 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from kbpg.drills.lab import profiles
+from kbpg.drills.lab import profiles, standin
 from kbpg.drills.lab.docker import DockerError
-from kbpg.drills.lab.images import DEBIAN
-from kbpg.drills.lab.profiles import PROFILES, STABLE, TESTING, UBUNTU, Profile, ensure_host_image
-from kbpg.drills.lab.standin import lab_templates_directory
+from kbpg.drills.lab.profiles import PROFILES, STABLE, TESTING, UBUNTU, ensure_host_image
+from kbpg.drills.lab.standin import DEBIAN, lab_templates_directory, stand_in_name
 
 
 class Daemon:
@@ -37,6 +36,7 @@ def daemon(monkeypatch):
     daemon = Daemon()
     for name in ("inspect", "docker", "build_image"):
         monkeypatch.setattr(profiles, name, getattr(daemon, name))
+    monkeypatch.setattr(standin, "inspect", daemon.inspect)
     monkeypatch.setattr(profiles, "apt_build_arguments", dict)
     return daemon
 
@@ -46,10 +46,7 @@ def test_the_dockerfile_takes_the_arguments_and_starts_from_the_base(profile):
     text = (lab_templates_directory() / profile.directory / "Dockerfile").read_text()
     defaults = dict(re.findall(r"^ARG (\w+)=(.*)", text, re.MULTILINE))
     assert profile.build_arguments.keys() <= defaults.keys()
-    arguments = {**defaults, **profile.build_arguments}
-    (base,) = re.findall(r"^FROM (\S+)", text, re.MULTILINE)
-    expected = profile.base.image if isinstance(profile.base, Profile) else profile.base
-    assert re.sub(r"\$\{(\w+)\}", lambda found: arguments[found[1]], base) == expected
+    assert re.findall(r"^FROM (\S+)", text, re.MULTILINE) == ["${BASE_IMAGE}"]
 
 
 def test_ubuntu_is_pulled_and_built_from_the_same_dockerfile(daemon):
@@ -57,9 +54,15 @@ def test_ubuntu_is_pulled_and_built_from_the_same_dockerfile(daemon):
         ensure_host_image(profile, print)
     dockerfile = lab_templates_directory() / "host" / "Dockerfile"
     assert daemon.builds == [
-        ("kbpg-lab-host", dockerfile, {}),
+        ("kbpg-lab-host", dockerfile, {"BASE_IMAGE": DEBIAN}),
         ("kbpg-lab-host-ubuntu", dockerfile, {"BASE_IMAGE": "ubuntu:24.04", "EXTRA_PACKAGES": ""}),
     ]
+
+
+def test_a_host_is_built_on_the_stand_in_if_there_is_no_public_image(daemon):
+    daemon.labels = {stand_in_name(DEBIAN): {}}
+    ensure_host_image(TESTING, print)
+    assert [args["BASE_IMAGE"] for _, _, args in daemon.builds] == [stand_in_name(DEBIAN), STABLE.image]
 
 
 def test_a_base_profile_is_built_first(daemon):

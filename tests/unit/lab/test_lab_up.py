@@ -9,6 +9,7 @@ from kbpg.common.errors import UsageError
 from kbpg.drills.lab import lab
 from kbpg.drills.lab.images import BuildSettings
 from kbpg.drills.lab.profiles import STABLE, TESTING
+from kbpg.drills.lab.standin import stand_in_name
 from kbpg.inventory.consensus import NewConsensus
 from kbpg.inventory.load import load
 
@@ -19,6 +20,7 @@ SUBNET = IPv4Network("172.29.77.0/24")
 def edited(tmp_path, monkeypatch):
     results = {
         **dict.fromkeys(("require_daemon", "ensure_host_image", "_start_host_containers")),
+        "rename_old_stand_ins": None,
         "ensure_base_images": "0.8.7",
         "find_network_of_lab": Mock(subnet=SUBNET),
         "create_network": SUBNET,
@@ -29,6 +31,7 @@ def edited(tmp_path, monkeypatch):
     }
     for name, result in results.items():
         monkeypatch.setattr(lab, name, Mock(return_value=result))
+    monkeypatch.setattr(lab, "local_name", lambda public: public)
     path = lab.up(tmp_path)
     path.write_text(path.read_text().replace("consensus: etcd", "consensus: raft"))
     return path
@@ -51,6 +54,32 @@ def test_inventory_has_the_pgvector_version_of_the_base_image(edited):
     assert load(lab.up(edited.parent, major=17)).versions.pgvector == "0.8.6"
     lab.find_network_of_lab.return_value = None
     assert load(lab.up(edited.parent, major=16)).versions.pgvector == "0.8.6"
+
+
+def test_the_base_image_follows_another_major_version(edited, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(lab, "local_name", stand_in_name)
+        image = load(lab.up(edited.parent, major=17)).images.pgvector
+    assert image == "kbpg-stand-in.invalid/pgvector/pgvector:0.8.7-pg17-trixie"
+    assert load(lab.up(edited.parent, major=18)).images.pgvector == "pgvector/pgvector:0.8.7-pg18-trixie"
+
+
+def test_only_a_new_lab_renames_the_stand_ins_of_an_earlier_release(edited):
+    lab.rename_old_stand_ins.reset_mock()
+    lab.up(edited.parent)
+    lab.rename_old_stand_ins.assert_not_called()
+    lab.find_network_of_lab.return_value = None
+    lab.up(edited.parent)
+    lab.rename_old_stand_ins.assert_called_once()
+
+
+def test_an_inventory_is_a_labs_only_with_the_labs_key(edited, tmp_path_factory):
+    assert load(edited).is_lab
+    copy = tmp_path_factory.mktemp("production") / edited.name
+    copy.write_text(edited.read_text())
+    assert not load(copy).is_lab
+    copy.with_name("id_ed25519.pub").write_text("ssh-ed25519 AAAA ann@kbpg-lab\n")
+    assert not load(copy).is_lab
 
 
 def test_new_lab_replaces_a_leftover_inventory(edited):

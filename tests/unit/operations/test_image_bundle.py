@@ -1,10 +1,11 @@
-"""Files that `kbpg images load` refuses."""
+"""What `kbpg images save` and `load` refuse."""
 
 import json
 import os
 import tarfile
 
 import pytest
+from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context
 
@@ -38,6 +39,18 @@ def test_an_unsuitable_file_is_refused(tmp_path, monkeypatch, architecture, trun
 
     with pytest.raises(KbpgError, match=message):
         image_bundle.load(make_cluster_runtime(context(), {}, FakeHost("controller")), path)
+
+
+def test_images_that_a_lab_has_built_are_not_saved(tmp_path, monkeypatch):
+    cluster, controller = context(), FakeHost("controller")
+    with_docker(controller)
+    inputs = {name: spec.inputs for name, (spec, _) in cluster_images(cluster).items()}
+    for name in (*inputs, cluster.inventory.images.debian):
+        labels = {"kbpg.stand-in": "1", "kbpg.inputs": inputs.get(name, "")}
+        controller.images[name] = {"RepoTags": [name], "Config": {"Labels": labels}, "Architecture": "amd64"}
+    monkeypatch.setattr(image_bundle.image, "docker_architecture", lambda host: "amd64")
+    with pytest.raises(KbpgError, match="cannot build on the stand-ins"):
+        image_bundle.save(cluster, controller, tmp_path / "images.tar", print)
 
 
 def test_a_file_with_another_pgbackrest_than_the_clusters_is_refused(tmp_path, monkeypatch):

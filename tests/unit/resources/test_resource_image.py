@@ -452,3 +452,74 @@ def test_the_controllers_image_is_used_only_if_it_has_the_clusters_pgbackrest(mo
     steps = [step(stage((CONTROLLER, Images("both", specs, DATABASES))))]
     assert not Run(scenario.context, scenario.hosts, scenario.controller).apply(steps).has_failures
     assert any("VERSION_PATTERN=2.60.0-*" in argv for argv in builds) == is_built
+
+
+# --- Stand-ins ---
+
+
+BASE = "debian:trixie-slim"
+ON_BASE = tuple(dataclasses.replace(spec, bases=(BASE,)) for spec in (ONE, TWO))
+IN_LAB = tuple(dataclasses.replace(spec, allows_stand_ins=True) for spec in ON_BASE)
+
+
+def add_stand_in(host, name, inputs=""):
+    host.images[name] = image(None, name) | {
+        "Config": {"Labels": {"kbpg.stand-in": "1", "kbpg.inputs": inputs}}
+    }
+
+
+def run_images(scenario, specs, command=Run.apply):
+    run = Run(scenario.context, scenario.hosts, scenario.controller)
+    return command(run, [step(stage((CONTROLLER, Images("all", specs, DATABASES))))]).outcomes[0]
+
+
+@pytest.mark.parametrize("command", [Run.plan, Run.apply])
+@pytest.mark.parametrize("builder", ["controller", "first_db"])
+def test_a_stand_in_is_refused_outside_a_lab_until_it_is_removed(command, builder):
+    scenario = Scenario(f"build: {{on: {builder}}}\n")
+    host = scenario.controller if builder == "controller" else scenario.hosts[DATABASES[0]]
+    add_stand_in(host, BASE)
+
+    refused = run_images(scenario, ON_BASE, command)
+
+    assert (refused.status, scenario.built()) == (Status.FAILED, [])
+    message, hint = refused.lines
+    assert message == f"cannot build on the stand-ins that a lab has left on {host.name}: {BASE}"
+    host.run(hint.split("`")[1].split())
+    assert run_images(scenario, ON_BASE).status is Status.CHANGED
+
+
+def test_every_build_refuses_a_stand_in():
+    controller = Scenario().controller
+    add_stand_in(controller, BASE)
+    with pytest.raises(KbpgError, match="cannot build on the stand-ins"):
+        image_build.build_image(controller, ON_BASE[0], print)
+
+
+@pytest.mark.parametrize("is_stand_in", [True, False])
+def test_a_lab_builds_on_a_stand_in_and_labels_the_result(is_stand_in):
+    scenario = Scenario()
+    scenario.controller.images[BASE] = image(None, BASE)
+    if is_stand_in:
+        add_stand_in(scenario.controller, BASE)
+    assert run_images(scenario, IN_LAB).status is Status.CHANGED
+    builds = [argv for argv in scenario.controller.journal if argv[0] == "env"]
+    assert ["kbpg.stand-in=1" in argv for argv in builds] == [is_stand_in] * 2
+
+
+@pytest.mark.parametrize(("specs", "builds"), [(ON_BASE, 2), (IN_LAB, 0)])
+def test_only_a_lab_reuses_the_controllers_builds_on_a_stand_in(specs, builds):
+    scenario = Scenario()
+    for spec in specs:
+        add_stand_in(scenario.controller, spec.name, spec.inputs)
+    assert run_images(scenario, specs).status is Status.CHANGED
+    assert len(scenario.built()) == builds
+
+
+def test_a_cluster_that_was_built_on_a_stand_in_is_left_alone():
+    scenario = Scenario()
+    add_stand_in(scenario.controller, BASE)
+    for host in scenario.hosts.values():
+        for spec in ON_BASE:
+            add_stand_in(host, spec.name, spec.inputs)
+    assert run_images(scenario, ON_BASE).status is Status.OK

@@ -1,5 +1,6 @@
 # QEMU, and the root file system of its guest: Debian with systemd, AppArmor and ufw, but without Docker.
-FROM debian:trixie-slim AS guest
+ARG DEBIAN
+FROM ${DEBIAN} AS guest
 ENV DEBIAN_FRONTEND=noninteractive
 RUN apt-get update \
  && apt-get install -y --no-install-recommends \
@@ -24,7 +25,7 @@ RUN apt-get install -y --download-only --no-install-recommends -o Dir::Cache::ar
  && systemctl enable systemd-networkd \
  && systemctl mask apt-daily.timer apt-daily-upgrade.timer
 
-FROM debian:trixie-slim
+FROM ${DEBIAN}
 RUN apt-get update \
  && apt-get install -y --no-install-recommends e2fsprogs iproute2 openssh-client qemu-system-x86 \
  && rm -rf /var/lib/apt/lists/*

@@ -98,10 +98,11 @@ def status(ctx: typer.Context, directory: Directory = DEFAULT_DIRECTORY) -> None
     for host in found.hosts:
         typer.echo(f"  {host.name:<14} {host.address:<15} {host.state}")
     typer.echo("base images")
+    width = max((len(image.tag) for image in found.base_images), default=0)
     for image in found.base_images:
         packages = ", ".join(f"{name} {version}" for name, version in sorted(image.packages.items()))
         kind = f"stand-in: {packages}" if image.stand_in else "public" if image.present else "absent"
-        typer.echo(f"  {image.tag:<36} {kind}")
+        typer.echo(f"  {image.tag:<{width}} {kind}")
 
 
 @app.command()

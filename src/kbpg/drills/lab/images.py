@@ -16,13 +16,15 @@ from pathlib import Path
 from typing import IO, cast
 
 from kbpg.drills.lab.docker import DockerError, docker, inspect
-from kbpg.drills.lab.standin import LABEL as STAND_IN
 from kbpg.drills.lab.standin import (
+    DEBIAN,
     build_debian_image,
     build_python_image,
-    find_python,
+    local_name,
     run_command,
+    stand_in_name,
 )
+from kbpg.drills.lab.standin import LABEL as STAND_IN
 from kbpg.drills.lab.standin_postgresql import (
     CURRENT_PGVECTOR,
     MAJORS,
@@ -33,6 +35,8 @@ from kbpg.drills.lab.standin_postgresql import (
     find_recipe,
     pgvector_tag,
 )
+from kbpg.inventory.consensus import STORE_PROFILES
+from kbpg.inventory.services import Versions
 from kbpg.services.templates import templates_directory
 
 # --- Build settings for this machine ---
@@ -43,8 +47,9 @@ INDEX_PROBE_CACHE = "build.json"
 WHEELS = "wheels"
 PROBE_PACKAGE = "pysyncobj==0.3.17"
 PROBE_SECONDS = 60.0
-PATRONI_REQUIREMENTS = ("patroni==4.1.6", "patroni==3.3.11")
-"""Both versions that the lab's inventories use."""
+PYTHON_VERSION = "3.12"
+PATRONI_VERSIONS = (Versions().patroni, "3.3.11")
+"""The default, and one of the previous major version."""
 COLLECTED_WHEELS_FILE = "requirements.txt"
 """The file in the wheels directory that lists the collected packages."""
 
@@ -57,23 +62,28 @@ class BuildSettings:
     ca_bundle: str | None = None
     args: dict[str, str] = field(default_factory=dict)
     wheels: str | None = None
+    images: dict[str, str] = field(default_factory=dict)
 
 
-def detect_build_settings(directory: Path, base: str, report: Callable[[str], None]) -> BuildSettings:
-    """Return the settings with which packages can be installed in a build on `base`, a Python image.
+def detect_build_settings(
+    directory: Path, pgvector_image: str, report: Callable[[str], None]
+) -> BuildSettings:
+    """Return the settings with which this machine can build the images. `pgvector_image` is a public name.
 
-    Whether containers can reach the package index is tested once for each `base` and cached in `directory`. If they
-    cannot, wheels are collected outside Docker with the user's own pip.
+    Whether containers can reach the package index is tested once for each Python image and cached in `directory`. If
+    they cannot, wheels are collected outside Docker with the user's own pip.
     """
     bundle = configured_ca_bundle()
     args = {"PIP_CERT": str(DEFAULT_BUNDLE)} if bundle else {}
     wheels = directory / WHEELS
-    if not _is_package_index_reachable(directory / INDEX_PROBE_CACHE, base, bundle):
+    if not _is_package_index_reachable(directory / INDEX_PROBE_CACHE, local_name(PYTHON), bundle):
         collect_wheels(wheels, report)
+    bases = {"debian": DEBIAN, "python": PYTHON, "pgvector": pgvector_image}
     return BuildSettings(
         ca_bundle=str(bundle) if bundle else None,
         args=args,
         wheels=str(wheels.resolve()) if wheels.is_dir() else None,
+        images={key: stand_in_name(tag) for key, tag in bases.items() if local_name(tag) != tag},
     )
 
 
@@ -117,27 +127,33 @@ def _try_pip_download(base: str, bundle: Path | None) -> bool:
     return True
 
 
-def patroni_image_requirements() -> tuple[str, ...]:
-    """Return the pinned packages of the Patroni image: Patroni itself, and those in its Dockerfile."""
+def patroni_image_requirements() -> list[list[str]]:
+    """Return the pinned packages of the Patroni image with any consensus store, in groups that pip takes at once."""
     text = (templates_directory() / "patroni" / "Dockerfile.j2").read_text(encoding="utf-8")
-    return (*PATRONI_REQUIREMENTS, *re.findall(r"\b[A-Za-z][A-Za-z0-9_-]*==[0-9][0-9.]*", text))
+    pinned = re.findall(r"\b[A-Za-z][A-Za-z0-9_-]*==[0-9][0-9.]*", text)
+    clients = {package for store in STORE_PROFILES.values() for package in store.client_packages}
+    patroni = [[f"patroni=={version}"] for version in PATRONI_VERSIONS]
+    return [*patroni, [*pinned, *sorted(clients)]]
 
 
 def collect_wheels(directory: Path, report: Callable[[str], None]) -> None:
-    """Build wheels of all requirements for Python 3.12 in `directory`, unless they already exist."""
-    required = patroni_image_requirements()
-    text = "".join(f"{each}\n" for each in required)
+    """Put wheels of all requirements for the image's Python in `directory`, unless they already exist."""
+    groups = patroni_image_requirements()
+    text = "".join(f"{each}\n" for group in groups for each in group)
     there = directory / COLLECTED_WHEELS_FILE
     if there.is_file() and there.read_text() == text:
         return
     report("collecting wheels locally, because Docker builds cannot reach the package index")
     fresh = directory.with_name(f".{directory.name}")
     shutil.rmtree(fresh, ignore_errors=True)
-    _, prefix = find_python()
-    # Separate runs, because there are two versions of Patroni. All dependencies are listed, so none is resolved
-    pip = [str(prefix / "bin" / "python3.12"), "-m", "pip", "wheel", "--quiet", "--no-deps"]
-    for some in (required[:1], required[1:2], required[2:]):
-        run_command([*pip, "--wheel-dir", str(fresh), *some], timeout=600)
+    pip = [sys.executable, "-m", "pip", "--quiet"]
+    # All dependencies are listed, so none is resolved
+    download = [*pip, "download", "--no-deps", "--python-version", PYTHON_VERSION, "--dest", str(fresh)]
+    for group in groups:
+        run_command([*download, *group], timeout=600)
+    # The packages without a wheel are pure Python, so any interpreter can build them
+    for source in list(fresh.glob("*.tar.gz")):
+        run_command([*pip, "wheel", "--no-deps", "--wheel-dir", str(fresh), str(source)])
     (fresh / COLLECTED_WHEELS_FILE).write_text(text)
     shutil.rmtree(directory, ignore_errors=True)
     fresh.rename(directory)
@@ -148,8 +164,8 @@ def collect_wheels(directory: Path, report: Callable[[str], None]) -> None:
 
 Report = Callable[[str], None]
 
-DEBIAN = "debian:trixie-slim"
-PYTHON = "python:3.12-slim-trixie"
+PYTHON = f"python:{PYTHON_VERSION}-slim-trixie"
+PUBLIC_REPOSITORIES = ("debian:", "python:", "pgvector/pgvector:")
 DEFAULT_MAJOR = 16
 # In dependency order: each stand-in needs the ones before it.
 STAND_IN_BUILDERS: dict[str, Callable[[str], None]] = {
@@ -175,29 +191,30 @@ class BaseImage:
     packages: dict[str, str]
 
 
-def inspect_base_images(*pgvector_images: str) -> list[BaseImage]:
-    """Return the base images that a lab with `pgvector_images` needs, and the others that are on this machine."""
-    found = {tag: image for image in inspect("image", *KNOWN_TAGS) for tag in image["RepoTags"] or []}
+def inspect_base_images() -> list[BaseImage]:
+    """Return the base images that every lab needs, and the others that are on this machine."""
+    names = (*KNOWN_TAGS, *map(stand_in_name, KNOWN_TAGS))
+    found = {tag: image for image in inspect("image", *names) for tag in image["RepoTags"] or []}
     described = []
-    for tag in KNOWN_TAGS:
-        if tag not in (DEBIAN, PYTHON, *pgvector_images, *found):
-            continue
-        labels = (found[tag]["Config"].get("Labels") or {}) if tag in found else {}
-        packages = {
-            k.removeprefix(f"{STAND_IN}."): v for k, v in labels.items() if k.startswith(f"{STAND_IN}.")
-        }
-        described.append(BaseImage(tag, tag in found, STAND_IN in labels, packages))
+    for public in KNOWN_TAGS:
+        tags = [tag for tag in (public, stand_in_name(public)) if tag in found]
+        described += [_describe_base_image(tag, found[tag]["Config"].get("Labels") or {}) for tag in tags]
+        if not tags and public in (DEBIAN, PYTHON):
+            described.append(BaseImage(public, present=False, stand_in=False, packages={}))
     return described
+
+
+def _describe_base_image(tag: str, labels: dict[str, str]) -> BaseImage:
+    packages = {k.removeprefix(f"{STAND_IN}."): v for k, v in labels.items() if k.startswith(f"{STAND_IN}.")}
+    return BaseImage(tag, present=True, stand_in=STAND_IN in labels, packages=packages)
 
 
 def choose_pgvector(report: Report, major: int = DEFAULT_MAJOR) -> str:
     """Return the version that `kbpg init` writes, or an older one if this machine cannot get or run its image."""
     tag = pgvector_tag(major, CURRENT_PGVECTOR)
-    if find_recipe(tag) or _has_public_image(tag) or _try_pull_image(tag):
+    if find_recipe(tag) or _has_public_image(tag) or _try_pull_image(tag, report):
         return CURRENT_PGVECTOR
-    report(
-        f"using pgvector {PORTABLE_PGVECTOR}: {tag} cannot be pulled, and has no stand-in for this machine"
-    )
+    report(f"using pgvector {PORTABLE_PGVECTOR}: {tag} has no stand-in for this machine")
     return PORTABLE_PGVECTOR
 
 
@@ -206,47 +223,68 @@ def _has_public_image(tag: str) -> bool:
 
 
 def ensure_base_images(report: Report, major: int = DEFAULT_MAJOR, pgvector: str | None = None) -> str:
-    """Pull each missing base image, or build a stand-in for it if the pull fails. Rebuild an outdated stand-in.
+    """Pull each missing base image, or build a stand-in for it if a pull fails. Rebuild an outdated stand-in.
 
     Returns the version of pgvector, which defaults to that of `choose_pgvector`.
     """
     pgvector = pgvector or choose_pgvector(report, major)
     tag = pgvector_tag(major, pgvector)
-    registry = True
-    for base in inspect_base_images(tag):
-        if base.present:
+    can_pull = True
+    for public in (DEBIAN, PYTHON, tag):
+        if inspect("image", public, stand_in_name(public)):
             continue
-        if registry:
-            report(f"pulling {base.tag}")
-            registry = _try_pull_image(base.tag)
-            if registry:
-                continue
-        report(f"no registry is reachable: building a stand-in for {base.tag} from packages")
-        STAND_IN_BUILDERS[base.tag](base.tag)
+        can_pull = can_pull and _try_pull_image(public, report)
+        if not can_pull:
+            report(f"building a stand-in for {public} from packages")
+            STAND_IN_BUILDERS[public](stand_in_name(public))
     _rebuild_outdated_stand_in(report, tag)
     return pgvector
 
 
-def _rebuild_outdated_stand_in(report: Report, tag: str) -> None:
-    recipe = find_recipe(tag)
-    labels = inspect("image", tag)[0]["Config"].get("Labels") or {}
-    if recipe and STAND_IN in labels and labels.get(RECIPE_LABEL) != recipe.digest:
-        report(f"rebuilding the outdated stand-in for {tag}")
-        STAND_IN_BUILDERS[tag](tag)
+def _rebuild_outdated_stand_in(report: Report, public: str) -> None:
+    recipe = find_recipe(public)
+    name = local_name(public)
+    if recipe is None or name == public:
+        return
+    labels = inspect("image", name)[0]["Config"].get("Labels") or {}
+    if labels.get(RECIPE_LABEL) != recipe.digest:
+        report(f"rebuilding the outdated stand-in for {public}")
+        STAND_IN_BUILDERS[public](name)
 
 
-def _try_pull_image(tag: str) -> bool:
+def rename_old_stand_ins(report: Report) -> None:
+    """Free the public names, which earlier releases gave to stand-ins. A lab of such a release still needs them."""
+    tags = docker("images", "--filter", f"label={STAND_IN}", "--format", "{{.Repository}}:{{.Tag}}").split()
+    for tag in tags:
+        if tag.startswith(PUBLIC_REPOSITORIES) and not tag.endswith(":<none>"):
+            report(f"renaming the stand-in {tag} to {stand_in_name(tag)}")
+            docker("tag", tag, stand_in_name(tag))
+            docker("rmi", tag)
+
+
+def _try_pull_image(tag: str, report: Report) -> bool:
+    report(f"pulling {tag}")
+    error = _pull_image(tag)
+    if error:
+        report(f"could not pull {tag}: {error}")
+    return error is None
+
+
+def _pull_image(tag: str) -> str | None:
+    """Return why the pull has failed, if it has."""
     with subprocess.Popen(
-        ["docker", "pull", tag], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+        ["docker", "pull", tag], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE
     ) as pull:
         try:
             with selectors.DefaultSelector() as selector:
                 selector.register(cast("IO[bytes]", pull.stdout), selectors.EVENT_READ)
                 if not selector.select(REGISTRY_SECONDS):
-                    return False
-            pull.communicate(timeout=PULL_SECONDS)
+                    return f"the registry did not respond within {REGISTRY_SECONDS:g} s"
+            _, error = pull.communicate(timeout=PULL_SECONDS)
         except subprocess.TimeoutExpired:
-            return False
+            return f"timed out after {PULL_SECONDS:g} s"
         finally:
             pull.kill()
-    return pull.returncode == 0
+    if pull.returncode == 0:
+        return None
+    return error.decode(errors="replace").strip() or f"exit code {pull.returncode}"

@@ -36,21 +36,22 @@ from kbpg.drills.lab.docker import (
 )
 from kbpg.drills.lab.images import (
     DEFAULT_MAJOR,
-    PYTHON,
     BaseImage,
     BuildSettings,
     Report,
     detect_build_settings,
     ensure_base_images,
     inspect_base_images,
+    rename_old_stand_ins,
 )
 from kbpg.drills.lab.profiles import PROFILES, STABLE, Profile, ensure_host_image
-from kbpg.drills.lab.standin import lab_templates_directory
-from kbpg.drills.lab.standin_postgresql import CURRENT_PGVECTOR, MAJORS
+from kbpg.drills.lab.standin import lab_templates_directory, local_name
+from kbpg.drills.lab.standin_postgresql import CURRENT_PGVECTOR, MAJORS, pgvector_tag
 from kbpg.engine.transport.host import quote_ssh_option_path
 from kbpg.inventory.consensus import NewConsensus
 from kbpg.inventory.document import DocumentError, parse_yaml
-from kbpg.inventory.edit import prepare_edit, set_value
+from kbpg.inventory.edit import prepare_edit, remove_key, set_string_value, set_value
+from kbpg.inventory.hosts import LAB_KEY_COMMENT
 from kbpg.services.templates import yaml
 
 # --- Files in the lab directory ---
@@ -79,7 +80,7 @@ def ensure_ssh_key(directory: Path) -> str:
             serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
         )
         write_file_atomically(private, pem.decode(), mode=0o600)
-        write_file_atomically(public, f"{line.decode()} kbpg-lab\n", mode=0o644)
+        write_file_atomically(public, f"{line.decode()} {LAB_KEY_COMMENT}\n", mode=0o644)
     return public.read_text().strip()
 
 
@@ -148,6 +149,7 @@ def ssh_arguments(directory: Path, address: str, command: Iterable[str]) -> list
 
 
 _MAJOR_KEY = ("versions", "postgresql")
+_PGVECTOR_IMAGE_KEY = ("build", "images", "pgvector")
 READY_SECONDS = 60.0
 # Prints the host key, and succeeds only once the Docker daemon and sshd are running.
 READY_CHECK_SCRIPT = (
@@ -209,6 +211,8 @@ def up(
         )
     profile = _choose_profile(directory, profile)
     keeps_inventory = network is not None and (directory / INVENTORY).exists()
+    if not keeps_inventory:  # another base image in an existing inventory would replace its containers
+        rename_old_stand_ins(report)
     pgvector = ensure_base_images(report, major)
     ensure_host_image(profile, report)
     directory.mkdir(parents=True, exist_ok=True)
@@ -218,7 +222,7 @@ def up(
     _start_host_containers(lab, directory, placed, profile.image, public_key, report)
     report("waiting for the hosts' Docker daemons and sshd")
     with awaited_pool(len(placed) + 1) as pool:
-        settings = pool.submit(detect_build_settings, directory, PYTHON, report)
+        settings = pool.submit(detect_build_settings, directory, pgvector_tag(major, pgvector), report)
         keys = dict(
             zip((host.address for host in placed), pool.map(_wait_for_ssh_host_key, placed), strict=True)
         )
@@ -239,7 +243,11 @@ def up(
 
 def _with_versions(text: str, major: int, pgvector: str) -> str:
     text = set_value(text, _MAJOR_KEY, str(major))
-    return set_value(text, ("versions", "pgvector"), pgvector)
+    text = set_value(text, ("versions", "pgvector"), pgvector)
+    public = pgvector_tag(major, pgvector)
+    if local_name(public) == public:
+        return remove_key(text, _PGVECTOR_IMAGE_KEY)
+    return set_string_value(text, _PGVECTOR_IMAGE_KEY, local_name(public))
 
 
 def _choose_profile(directory: Path, desired: Profile | None) -> Profile:
@@ -300,7 +308,7 @@ def _wait_for_ssh_host_key(host: LabHost) -> str:
 def down(directory: Path, *, report: Report = lambda text: None) -> None:
     """Remove the lab's hosts, their volumes and its network, and the files that describe them.
 
-    Only objects with this lab's label are touched; images, the key and the wheels stay.
+    Only objects with this lab's label are removed; images, the key and the wheels stay.
     """
     require_daemon()
     ours = f"label={LABEL}={lab_id(directory)}"
@@ -308,6 +316,7 @@ def down(directory: Path, *, report: Report = lambda text: None) -> None:
     if containers:
         report(f"removing {len(containers)} hosts")
         docker("rm", "--force", "--volumes", *containers, timeout=SHUTDOWN_SECONDS + 60)
+        rename_old_stand_ins(report)
     remove_inventory_and_credentials(directory)
     for network in docker("network", "ls", "--quiet", "--filter", ours).split():
         _remove_network(network, report)

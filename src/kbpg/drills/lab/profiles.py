@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 
 from kbpg.common.errors import UsageError
 from kbpg.drills.lab.docker import DockerError, build_image, docker, inspect
-from kbpg.drills.lab.images import DEBIAN, PULL_SECONDS, Report
-from kbpg.drills.lab.standin import apt_build_arguments, lab_templates_directory
+from kbpg.drills.lab.images import PULL_SECONDS, Report
+from kbpg.drills.lab.standin import DEBIAN, apt_build_arguments, lab_templates_directory, local_name
 
 INPUTS_LABEL = "kbpg.inputs"
 UBUNTU_IMAGE = "ubuntu:24.04"
@@ -42,7 +42,7 @@ UBUNTU = Profile(
     base=UBUNTU_IMAGE,
     ssh_user="kbpg",
     # Ubuntu has no package docker-cli: its docker.io contains the client.
-    build_arguments={"BASE_IMAGE": UBUNTU_IMAGE, "EXTRA_PACKAGES": ""},
+    build_arguments={"EXTRA_PACKAGES": ""},
 )
 PROFILES = {profile.name: profile for profile in (STABLE, TESTING, UBUNTU)}
 
@@ -73,7 +73,7 @@ def ensure_host_image(profile: Profile, report: Report) -> None:
         context,
         context / "Dockerfile",
         profile.image,
-        args={**profile.build_arguments, **apt_build_arguments()},
+        args={"BASE_IMAGE": base_image, **profile.build_arguments, **apt_build_arguments()},
         labels=labels,
         network="host",
     )
@@ -84,6 +84,7 @@ def _ensure_base_image(base: Profile | str, report: Report) -> str:
     if isinstance(base, Profile):
         ensure_host_image(base, report)
         return base.image
+    base = local_name(base)
     if not inspect("image", base):
         report(f"pulling {base}")
         try:

@@ -1,7 +1,7 @@
 """Build stand-ins for the three public base images from packages, on machines that cannot reach a registry.
 
-They carry the public images' tags, so that the project's Dockerfiles run unchanged, and the label
-`kbpg.stand-in=1`, so that they are not mistaken for the real ones.
+They have their own names, which a lab's inventory sets in `build.images`, and the label `kbpg.stand-in=1`, which a
+build outside a lab refuses.
 """
 
 from __future__ import annotations
@@ -17,12 +17,33 @@ from tempfile import TemporaryDirectory
 
 from kbpg.common.errors import KbpgError
 from kbpg.common.local import bundled_file_path
-from kbpg.drills.lab.docker import build_image, docker
+from kbpg.drills.lab.docker import build_image, docker, inspect
+from kbpg.services.docker import LABEL_STAND_IN
 
 # --- Tools ---
 
 
-LABEL = "kbpg.stand-in"
+LABEL = LABEL_STAND_IN
+DEBIAN = "debian:trixie-slim"
+
+
+def stand_in_name(public: str) -> str:
+    """The domain `invalid` is reserved, so Docker can never pull somebody else's image under this name."""
+    return f"kbpg-stand-in.invalid/{public}"
+
+
+def local_name(public: str) -> str:
+    """Return the name of a public image, or that of its stand-in if this machine has only that."""
+    stand_in = stand_in_name(public)
+    return stand_in if not inspect("image", public) and inspect("image", stand_in) else public
+
+
+def copy_dockerfile(dockerfile: Path, context: Path) -> Path:
+    """Return a copy in `context` that starts from this machine's Debian image, which may be a stand-in."""
+    text = dockerfile.read_text(encoding="utf-8")
+    copy = context / "Dockerfile"
+    copy.write_text(text.replace(f"FROM {DEBIAN}", f"FROM {local_name(DEBIAN)}"), encoding="utf-8")
+    return copy
 
 
 def stand_in_labels(packages: dict[str, str]) -> dict[str, str]:
@@ -139,7 +160,7 @@ def build_python_image(tag: str) -> None:
         copy_python(prefix, Path(scratch) / "python")
         build_image(
             Path(scratch),
-            lab_templates_directory() / "standin" / "python.Dockerfile",
+            copy_dockerfile(lab_templates_directory() / "standin" / "python.Dockerfile", Path(scratch)),
             tag,
             labels=stand_in_labels({"python": version}),
             network="host",
@@ -162,7 +183,7 @@ def find_python() -> tuple[str, Path]:
         if version.startswith("3.12.") and Path(prefix) not in SHARED_PREFIXES:
             return version, Path(prefix)
     raise KbpgError(
-        "no registry is reachable for the public Python image, and this machine has no CPython 3.12 to build it from",
+        "building a stand-in for the Python image requires a CPython 3.12 that is not the distribution's",
         hint="install one, for example with `pyenv install 3.12` or `uv python install 3.12`",
     )
 

@@ -14,7 +14,13 @@ from tempfile import TemporaryDirectory
 
 from kbpg.common.errors import KbpgError
 from kbpg.drills.lab.docker import build_image
-from kbpg.drills.lab.standin import apt_build_arguments, lab_templates_directory, run_command, stand_in_labels
+from kbpg.drills.lab.standin import (
+    apt_build_arguments,
+    copy_dockerfile,
+    lab_templates_directory,
+    run_command,
+    stand_in_labels,
+)
 from kbpg.services.layout import CONTAINER_DATA_PATH
 
 DEBIAN_MAJOR = 17
@@ -144,7 +150,7 @@ def build_pgvector_image(tag: str, recipe: ImageVersions = PG16_14) -> None:
     if not recipe.is_from_debian and not shutil.which("micromamba"):
         raise KbpgError(
             "building a stand-in for the pgvector image requires micromamba, to get PostgreSQL from conda-forge",
-            hint=f"install micromamba, or load {tag} from a machine that can reach a registry",
+            hint=f"install micromamba, or load {recipe.tag} from a machine that can reach a registry",
         )
     with TemporaryDirectory(prefix="kbpg-standin-") as name:
         environment, context = Path(name) / "environment", Path(name) / "context"
@@ -162,7 +168,7 @@ def build_pgvector_image(tag: str, recipe: ImageVersions = PG16_14) -> None:
         labels = stand_in_labels({"postgresql": recipe.minor, "pgvector": recipe.pgvector})
         build_image(
             context,
-            recipe.dockerfile,
+            copy_dockerfile(recipe.dockerfile, context),
             tag,
             args={**recipe.build_arguments, **apt_build_arguments()},
             labels={**labels, RECIPE_LABEL: recipe.digest},

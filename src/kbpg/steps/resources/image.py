@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 
-from kbpg.common.errors import HostError, KbpgError
+from kbpg.common.errors import HostError, KbpgError, Refused
 from kbpg.common.parallel import parallel_map
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
@@ -25,6 +25,7 @@ from kbpg.steps.resources.image_build import (
     NEEDS_INTERNET_HINT,
     ImageSpec,
     build_image,
+    find_stand_ins,
     pgbackrest_in_image,
     unavailable_packages,
 )
@@ -94,15 +95,24 @@ class Images(Resource):
         ]
 
     def obstacles(self, runtime: Runtime) -> list[str]:
-        """Return the packages that a build would need, and no source offers. Any other failure is left to the fix."""
+        """Return the stand-ins that a build would use, or the packages that it would need and no source offers.
+
+        Any other failure is left to the fix.
+        """
         specs = [spec for spec in self.specs if spec.package_check]
         try:
-            builder = self._builder_if_needed(runtime) if specs else None
-            if builder is None or not _may_check_packages(runtime, builder):
+            builder = self._builder_if_needed(runtime)
+            if builder is None:
+                return []
+            for spec in self.specs:
+                find_stand_ins(builder, spec)
+            if not (specs and _may_check_packages(runtime, builder)):
                 return []
             return [
                 line for spec in specs for line in unavailable_packages(builder, spec.for_cluster(runtime))
             ]
+        except Refused as refusal:
+            return [refusal.message, f"hint: {refusal.hint}"]
         except KbpgError:
             return []
 
@@ -121,7 +131,7 @@ class Images(Resource):
         """Its build of the same inputs may be for another cluster, and so have another pgBackRest."""
         for spec in self.specs:
             tag = _matching_tag(runtime.controller, spec, architecture)
-            if tag is None:
+            if tag is None or is_from_a_lab(runtime.controller, spec, tag):
                 return False
             choice = spec.for_cluster(runtime).pgbackrest
             if choice and not choice.accepts(pgbackrest_in_image(runtime.controller, tag)):
@@ -176,6 +186,12 @@ def _matching_tag(host: Writer, spec: ImageSpec, architecture: str) -> str | Non
     tags = (spec.name, spec.previous_tag)
     found = inspect_images(host, tags)
     return next((tag for tag in tags if spec.matches(found.get(tag), architecture)), None)
+
+
+def is_from_a_lab(controller: Writer, spec: ImageSpec, tag: str) -> bool:
+    """Return whether an image is unfit for this cluster, because a lab has built it on a stand-in."""
+    image = inspect_images(controller, [tag]).get(tag)
+    return image is not None and image.is_stand_in and not spec.allows_stand_ins
 
 
 def reuse_existing_images(host: Writer, specs: Sequence[ImageSpec], architecture: str) -> bool:

@@ -9,13 +9,13 @@ import tarfile
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 
-from kbpg.common.errors import CommandFailed, HostError
+from kbpg.common.errors import CommandFailed, HostError, Refused
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Writer
 from kbpg.inventory.pgbackrest import PACKAGE, upstream_version
 from kbpg.services.build_access import export_command
 from kbpg.services.cpu_shares import BACKGROUND_CPU_SHARES
-from kbpg.services.docker import LABEL_INPUTS, Image
+from kbpg.services.docker import LABEL_INPUTS, LABEL_STAND_IN, Image, inspect_images
 from kbpg.services.image_packages import package_versions
 from kbpg.services.pgbackrest_version import VersionChoice, installed_versions, version_facts
 from kbpg.services.registry import rate_limit_hint
@@ -68,6 +68,8 @@ class ImageSpec:
     pgbackrest: VersionChoice | None = None
     package_check: BuildContext | None = None
     """A quick build that reports the packages that the image needs and no source offers."""
+    bases: tuple[str, ...] = ()
+    allows_stand_ins: bool = False
 
     @property
     def previous_tag(self) -> str:
@@ -130,8 +132,24 @@ def pgbackrest_in_image(host: Writer, name: str) -> str:
     return upstream_version(package_versions(host, name).get(PACKAGE, "")) or ""
 
 
+def find_stand_ins(host: Writer, spec: ImageSpec) -> list[str]:
+    """Return the base images that are a lab's stand-ins on this host. Raises `Refused` outside a lab."""
+    if not spec.bases:
+        return []
+    names = [name for name, image in inspect_images(host, spec.bases).items() if image.is_stand_in]
+    if names and not spec.allows_stand_ins:
+        raise Refused(
+            f"cannot build on the stand-ins that a lab has left on {host.name}: {', '.join(names)}",
+            hint=f"they are for tests only; on {host.name}, run `docker rmi {' '.join(names)}`, so that the build "
+            "pulls the public images. If build.images names a stand-in, remove that key",
+        )
+    return names
+
+
 def build_image(host: Writer, spec: ImageSpec, report: Callable[[str], None]) -> list[str]:
-    """Return apt's messages about package updates that it could not fetch. Raises `HostError`."""
+    """Return apt's messages about package updates that it could not fetch. Raises `KbpgError`."""
+    if find_stand_ins(host, spec):  # an image inherits only the labels of its last stage's base
+        spec = replace(spec, options=(*spec.options, "--label", f"{LABEL_STAND_IN}=1"))
     report(f"building {spec.name} on {host.name}")
     try:
         output = host.run(spec.build_command(), stdin=spec.build_input(), timeout=BUILD_TIMEOUT)
