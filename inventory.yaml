@@ -375,7 +375,8 @@ prepare:
   # managed: containers keep running while Docker restarts (adds live-restore to the hosts' daemon.json);
   # off: daemon.json is left unchanged.
   #live_restore: managed
-  # managed: nftables rules on every host restrict access to kbpg's ports (docs/firewall.md); off: no rules.
+  # managed: nftables rules close kbpg's internal ports to other machines, and leave SSH and the proxies' client ports
+  # open (docs/firewall.md); off: no rules, the default if this key is omitted.
   #firewall: off
   # With managed, the networks that may connect to the proxies, such as [10.20.0.0/16, 10.30.0.7]; null: everyone.
   #allowed_clients: null

@@ -31,12 +31,11 @@ def guest(tmp_path_factory):
 
 
 def write_inventory(guest):
-    """The firewall is the only change to `prepare`. The rest gives access to the guest and to packages."""
+    """The changes only give access to the guest and to packages."""
     kbpg(guest, "init", f"--db={NAME}={guest.address}", "--combined", "--user=root")
     path = guest.directory / "inventory.yaml"
     settings = yaml.safe_load(path.read_text())
-    assert settings["prepare"] is None
-    settings["prepare"] = {"firewall": "managed"}
+    assert settings["prepare"] == {"firewall": "managed"}
     settings["ssh"] |= {"key": SSH_KEY_FILE, "known_hosts": guest.known_hosts.name, "connect_timeout": 60}
     settings["versions"]["pgvector"] = GUEST_PGVECTOR
     settings["build"] |= asdict(detect_build_settings(guest.directory, GUEST_PGVECTOR_IMAGE, print))

@@ -177,7 +177,7 @@ class Prepare(Section):
     )
     firewall: ManagedOrOff = Field(
         "off",
-        description="managed: nftables rules on each host restrict access to kbpg's ports, and to no other ports "
+        description="managed, which kbpg init writes: nftables rules on each host restrict access to kbpg's ports "
         "(docs/firewall.md); off: no rules, and any that kbpg installed earlier are removed",
     )
     allowed_clients: Annotated[tuple[ClientNetwork, ...], Field(strict=False)] | None = Field(

@@ -182,6 +182,7 @@ def render_inventory(answers: Answers) -> str:
         )
     text = set_value(text, ("consensus",), answers.consensus.value)
     text = set_value(text, ("build", "patch_patroni"), "auto")
+    text = set_value(text, ("prepare", "firewall"), "managed")
     for place, setting in answers.implied_settings.items():
         text = set_value(text, place, str(setting))
     for key, hosts in (("db", answers.db), ("proxies", answers.proxies)):

@@ -9,7 +9,9 @@ from tests.lab.load import writing
 
 @pytest.mark.layout("combined")
 def test_combined_host_fails_at_the_default_timers_and_is_replaced(cluster):
-    """The primary, a member of etcd and a proxy are lost at once."""
+    """The primary, a member of etcd and a proxy are lost at once. The firewall must admit the new host."""
+    cluster.set("prepare", firewall="managed")
+    run(cluster, "apply-all", "--yes")
     lost, new = cluster.leader(), PROXIES[0]
     others = [host for host in DB if host != lost]
     assert cluster.rest(lost, "/config")["ttl"] == 20

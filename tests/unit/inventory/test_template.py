@@ -7,11 +7,13 @@ import os
 import subprocess
 import sys
 import zipfile
+from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
 
 from kbpg.common.errors import UsageError
+from kbpg.inventory.consensus import NewConsensus
 from kbpg.inventory.load import load, parse
 from kbpg.inventory.template import (
     Answers,
@@ -21,6 +23,8 @@ from kbpg.inventory.template import (
     template_path,
     validate_answers,
 )
+from kbpg.services.connectivity import required_ports
+from kbpg.steps.resources.firewall import port_rules
 
 ROOT = Path(__file__).parents[3]
 NAMED = (
@@ -114,16 +118,42 @@ def test_only_the_answers_differ_from_the_shipped_inventory() -> None:
     after = render_inventory(Answers("shop", NAMED, PROXIES, "ops", "db.example.org")).splitlines()
     added = [line[2:] for line in difflib.ndiff(before, after) if line.startswith("+ ")]
     removed = [line[2:] for line in difflib.ndiff(before, after) if line.startswith("- ")]
-    assert added[:6] == [
+    assert added[:7] == [
         "  name: shop",
         "  load_balancer: db.example.org",
         "consensus: etcd",
         "      host: px1",
         "  user: ops",
         "  patch_patroni: auto",
+        "  firewall: managed",
     ]
     assert not [line for line in removed if line.lstrip().startswith("# ")]
     assert len(after) == len(before) - 2
+
+
+def test_an_inventory_without_the_key_has_no_firewall() -> None:
+    assert load(template_path()).prepare.firewall == "off"
+
+
+@pytest.mark.parametrize("consensus", NewConsensus)
+@pytest.mark.parametrize(
+    ("db", "proxies", "virtual_ip"),
+    [(NAMED, PROXIES, ""), (NAMED, NAMED, "192.0.2.99"), (NAMED[:1], NAMED[:1], "")],
+    ids=["separate", "combined", "single"],
+)
+def test_the_firewall_admits_the_hosts_and_leaves_only_the_proxies_ports_open(
+    db: tuple[NamedAddress, ...], proxies: tuple[NamedAddress, ...], virtual_ip: str, consensus: NewConsensus
+) -> None:
+    answers = Answers("shop", db, proxies, virtual_ip=virtual_ip, consensus=consensus)
+    inventory = parse(render_inventory(answers), "inventory.yaml")
+    assert inventory.prepare.firewall == "managed"
+    for target in inventory.hosts:
+        sources = {rule.port: rule.sources for rule in port_rules(inventory, target)}
+        public = {port for port, networks in sources.items() if networks is None}
+        assert public == ({5432, 5433, 6432, 8404} if inventory.is_proxy(target.name) else set())
+        for source in (each for each in inventory.hosts if each != target):
+            for port in set(required_ports(inventory, source, target)) - public:
+                assert any(ip_address(source.address) in network for network in sources[port] or ())
 
 
 def test_words_that_yaml_reads_as_something_else_stay_names() -> None:

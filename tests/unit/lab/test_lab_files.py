@@ -69,7 +69,7 @@ def test_the_lab_differs_from_a_new_inventory_only_where_a_shared_machine_requir
     )
     differences = {
         "ssh": True,
-        "prepare": {"sysctls", "clock", "install_docker"},
+        "prepare": {"sysctls", "clock", "install_docker", "firewall"},
         "postgresql": {"memory"},
         "build": {"network"},
         "backup": {"repositories": {0: {"host"}}},

@@ -11,6 +11,7 @@ import shutil
 import subprocess
 from dataclasses import dataclass, replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from tests.fakes.small_cluster import context
@@ -386,3 +387,11 @@ def test_preflight_requires_nftables_for_a_managed_firewall(
 def test_nftables_is_installed_where_it_is_missing() -> None:
     assert Nftables().have(knowing(rules=LoadedRules(nft=False))) is ABSENT
     assert Nftables().have(knowing(rules=LoadedRules())) == Nftables().want(knowing(rules=LoadedRules()))
+
+
+def test_a_failed_installation_of_nftables_names_the_key() -> None:
+    offline = Mock(place="db-1")
+    offline.host.run.return_value = Output(100, "", "E: Unable to locate package nftables")
+    with pytest.raises(CommandFailed) as caught:
+        Nftables().fix(offline, Mock())
+    assert caught.value.hint == "install nftables on the host, or set prepare.firewall: off"

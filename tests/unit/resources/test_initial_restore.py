@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from tests.fakes.agent_replies import PLANNED, RESTORED
@@ -126,3 +127,26 @@ def test_an_interrupted_recovery_resumes_unless_the_archive_has_grown(first, sin
     first.replies["plan"] |= since
     first.restore()
     assert first.commands.count("start-job") == jobs
+
+
+ON_PROXY = "backup: {repositories: [{type: host}]}\n"
+FIREWALL = "prepare: {firewall: managed}\n"
+
+
+def test_a_clone_names_the_rule_that_the_sources_firewall_lacks(first):
+    first.host.open_tcp = Mock(side_effect=TimeoutError)
+    with pytest.raises(Refused, match="cannot connect to the source's repository") as caught:
+        first.restore(source=context(ON_PROXY + FIREWALL))
+    assert caught.value.hint.endswith(f"input ip saddr {first.host.address} tcp dport 8432 accept")
+    assert first.commands == []
+
+    first.host.open_tcp = Mock()
+    assert first.restore(source=context(ON_PROXY + FIREWALL)) == "7"
+
+
+@pytest.mark.parametrize(
+    "source", [ON_PROXY, FIREWALL + "backup: {repositories: [{type: host}, {type: directory, path: /b}]}"]
+)
+def test_a_clone_is_not_refused_without_that_firewall_or_with_another_repository(first, source):
+    first.host.open_tcp = Mock(side_effect=TimeoutError)
+    assert first.restore(source=context(source)) == "7"

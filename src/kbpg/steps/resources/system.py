@@ -211,7 +211,11 @@ class Nftables(Resource):
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         runtime.report("installing nftables")
-        install_packages(runtime, ["nftables"])
+        try:
+            install_packages(runtime, ["nftables"])
+        except CommandFailed as error:
+            error.hint = "install nftables on the host, or set prepare.firewall: off"
+            raise
 
 
 # --- Kernel settings: set in /proc/sys, and saved in a file for the next boot ---

@@ -12,9 +12,11 @@ from datetime import datetime
 from kbpg.capabilities.backup.services import agent
 from kbpg.capabilities.backup.services.job_progress import JobProgress
 from kbpg.common.errors import Refused
+from kbpg.common.local import format_kbpg_command
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import ABSENT, Change, Requirement, Runtime, Want
+from kbpg.inventory.model import Inventory
 from kbpg.on_host.backup.catalog import format_time
 from kbpg.on_host.backup.messages import (
     ExistingCopy,
@@ -28,6 +30,7 @@ from kbpg.on_host.backup.messages import (
 )
 from kbpg.on_host.backup.planner import Target
 from kbpg.services.agent_client import AgentFailed
+from kbpg.services.connectivity import is_listening
 from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import BACKUP_CONTAINER
 from kbpg.services.layout import OWNER, PGBACKREST, host_paths
@@ -85,6 +88,8 @@ class RestoredData(ClusterRecord):
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Restore it, or attach to the job of an interrupted run. Raises `Refused`, `HostError`."""
         self._require_same_cluster(change)
+        if self._initial.source:
+            require_admission_by_source(runtime, self._initial.source.inventory)
         self._start_container(runtime)
         try:
             identifier = self._restore(runtime)
@@ -172,6 +177,25 @@ class RestoredData(ClusterRecord):
             detail=detail,
             hint=f"choose one: --cluster {matching[-1]}",
         )
+
+
+def require_admission_by_source(runtime: Runtime, source: Inventory) -> None:
+    """Raise `Refused` if the source's only repository is behind its firewall, and this host cannot reach it."""
+    server = source.repository_host
+    if not (server and source.backup) or len(source.backup.repositories) > 1:
+        return
+    port = source.ports.backup
+    if source.prepare.firewall != "managed" or is_listening(runtime.host, server.address, port):
+        return
+    rule = f"nft insert rule inet kbpg input ip saddr {runtime.host.address} tcp dport {port} accept"
+    raise Refused(
+        f"cannot connect to the source's repository at {server.address}:{port}",
+        detail=[
+            "the source's firewall (prepare.firewall) admits only its own db hosts",
+            f"a rule that you add stays until you run {format_kbpg_command(source.path, 'step', '01')}",
+        ],
+        hint=f"on {server.name}: {rule}",
+    )
 
 
 def _require_source_not_archiving(runtime: Runtime, stanza: str) -> None:
