@@ -16,6 +16,7 @@ from kbpg.health.acceptance import access, cluster
 from kbpg.health.acceptance.check import AcceptanceCheck, CheckOutcome, CheckResult, CheckVerdict
 from kbpg.health.acceptance.run import ALL_CHECKS, ValidationResult, run_checks
 from kbpg.health.acceptance.subject import AcceptanceSubject, HaproxyVersionFact, make_pgbouncer_config_fact
+from kbpg.health.production import production_facts
 
 READ = {
     *("nodes", "leader", "synchronous", "rest", "raft", "health", "extension"),
@@ -48,6 +49,7 @@ def scenario() -> Scenario:
         scenario.answers[name][make_pgbouncer_config_fact(scenario.context).key] = dict(CONFIG)
         scenario.answers[name][HaproxyVersionFact().key] = "3.0.11-1"
         scenario.change(name, scenario.ask.pooler, pools=(POOL,))
+        scenario.answers[name] |= {fact.key: None for fact in production_facts(scenario.context)[name]}
     return scenario
 
 

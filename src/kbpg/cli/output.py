@@ -19,6 +19,7 @@ from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
 from kbpg.services.layout import host_paths
 
 if TYPE_CHECKING:
+    from kbpg.health.production import ProductionGap
     from kbpg.inventory.admissions import Admission, Selection
 
 # --- Grouping outcomes ---
@@ -313,6 +314,13 @@ def format_apply_summary(report: Report, context: Context, seconds: float, *, wh
         *(Line(f"  {suggested_command(context, *words)}") for words in (("status",), ("diagnose",))),
         Line(f'  psql "$({suggested_command(context, "uri", "--show-password")})"'),
     ]
+
+
+def format_production_gaps(gaps: Sequence[ProductionGap]) -> list[Line]:
+    if not gaps:
+        return []
+    rows = [(Style.PLAIN, (f"  {gap.title}", gap.remedy, gap.page)) for gap in gaps]
+    return [Line(), Line("for production, this inventory lacks", Style.TITLE), *align_columns(rows)]
 
 
 def masked_connection_strings(context: Context) -> dict[str, str]:

@@ -109,6 +109,8 @@ class Layout:
         """The monitoring files, in one directory per service."""
         self.textfile_metrics_dir = f"{self.monitoring_dir}/metrics"
         """Metrics files (*.prom) that the node exporter publishes."""
+        self.watch_metrics_file = f"{self.textfile_metrics_dir}/kbpg.prom"
+        """On each proxy, the results of `kbpg monitoring watch`."""
         self.history_dir = f"{base}/query-history"
         self.history_config_dir = f"{self.history_dir}/etc"
         """The collector of the query history, and its settings."""

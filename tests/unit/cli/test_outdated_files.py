@@ -397,3 +397,19 @@ def test_history_is_bounded(alice, hosts, monkeypatch):
     shutil.rmtree(alice.credentials.parent)
     assert [each["revision"] for each in alice.history()] == [3, 4]
     assert "have 3 to 4" in alice.kbpg("inventory diff 1", 2)
+
+
+def test_only_the_first_complete_run_lists_the_production_gaps(hosts, scenario, capsys):
+    title = "for production, this inventory lacks"
+    member = Member("carol", capsys)
+    member.inventory.write_text(INVENTORY)
+    scenario.fails("db-2", "container:patroni")
+    assert title not in member.kbpg("apply-all", 1)
+    scenario.broken.clear()
+    assert title not in member.kbpg("step 01")
+
+    assert title in member.kbpg("apply-all")
+    assert member.out.endswith("docs/maintenance.md\n")
+
+    member.edit(cluster=PROTECTED)
+    assert title not in member.kbpg("apply-all")

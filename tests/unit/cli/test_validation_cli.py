@@ -15,6 +15,7 @@ from tests.fakes.validation_scenario import document, pretended, scenario
 from kbpg.__main__ import run_command_line
 from kbpg.cli.console import Style, to_plain_text
 from kbpg.cli.inspecting.validate import VALIDATE_NEEDS, format_results
+from kbpg.cli.report.acceptance import render_html, render_markdown
 from kbpg.cli.session import Session, UserInteraction, read_context
 from kbpg.common.errors import Unreachable
 from kbpg.drills.measurements import DrillMeasurement, save_measurements
@@ -66,7 +67,7 @@ def test_unreachable_cluster_fails_with_a_report(away: list[Any], capsys: Captur
     assert "✗ primary elected and active" in captured.out
     assert "– write through 6432" in captured.out
     assert "✓ credentials file complete, 0600" in captured.out
-    assert captured.out.splitlines()[-1] == "hint: kbpg diagnose shows the cause and the fix"
+    assert "hint: kbpg diagnose shows the cause and the fix\n\nfor production," in captured.out
     written = ["junit.xml", "report.html", "report.json", "report.md"]
     assert sorted(path.name for path in Path("out/today").iterdir()) == written
     for path in Path("out/today").iterdir():
@@ -82,6 +83,27 @@ def test_json_document_is_the_only_standard_output(away: list[Any], capsys: Capt
     assert found["passed"] is False
     assert len(found["checks"]) == len(ALL_CHECKS)
     assert found == json.loads(Path("out/report.json").read_text())
+
+
+@pytest.mark.usefixtures("away")
+def test_production_gaps_end_the_output_and_fail_nothing(
+    monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    monkeypatch.setattr("kbpg.health.acceptance.run.validate", lambda *_: pretended())
+    assert run_command_line(["validate", "--report", "out"]) == 0
+    assert capsys.readouterr().out.endswith("docs/maintenance.md\n")
+    for name in ("report.md", "report.html", "report.json"):
+        assert "set monitoring.receivers" in Path("out", name).read_text()
+
+
+def test_without_production_gaps_there_is_no_list() -> None:
+    complete = document() | {"production_gaps": []}
+    for text in (
+        to_plain_text(format_results(complete, [])),
+        render_markdown(complete),
+        render_html(complete),
+    ):
+        assert "for production" not in text
 
 
 SWITCHED = DrillMeasurement("switchover", 2.4, 0, "2026-11-20T10:00:00Z", 1)

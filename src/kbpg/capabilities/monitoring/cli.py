@@ -171,10 +171,6 @@ def _format_delivery(name: str, delivery: Delivery) -> Line:
 # --- monitoring watch ---
 
 
-METRICS_FILE = "kbpg.prom"
-"""In `Layout.textfile_metrics_dir` of each proxy."""
-
-
 def check_and_export_once(options: Options) -> int:
     """Run the checks once, write the metrics to every proxy and return the exit code. Raises `KbpgError`."""
     require_monitoring_config(read_context(options, credentials_exist=True)[0].inventory)
@@ -230,7 +226,7 @@ def _render_metrics(options: Options, diagnosis: Diagnosis) -> str:
 
 def _write_metrics_to_proxies(session: Session, page: bytes) -> dict[str, HostError]:
     """Write the metrics file on every proxy, and return the errors by proxy name."""
-    path = f"{host_paths(session.context).textfile_metrics_dir}/{METRICS_FILE}"
+    path = host_paths(session.context).watch_metrics_file
 
     def write_to_proxy(host: Writer) -> HostError | None:
         try:

@@ -18,6 +18,7 @@ from kbpg.engine.model import CONTROLLER
 from kbpg.engine.needs import Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
 from kbpg.engine.transport.address_book import update_address_book
+from kbpg.health.production import ProductionGap, find_production_gaps, production_facts
 from kbpg.services import tls_change
 from kbpg.services.consensus_record import is_migration_due
 from kbpg.services.membership import UnlistedHost, find_unlisted_hosts, membership_facts
@@ -64,9 +65,21 @@ def connect_and_apply(
         session.learn(request.other_secrets)
         if not request.saves_credentials:  # unsaved certificates must never reach a cluster
             require_saved_to_disk(session.context.pki, session.context.inventory.pki_path)
+        was_installed = _is_installed(session)
         report = apply_steps(ApplyRun(options, console, session, request, preparation))
+        gaps = _read_production_gaps(session) if _is_installed(session) and not was_installed else []
     console.stop_spinner()
-    return Applied(report, session.context, time.monotonic() - started, whole=len(request.steps) > 1)
+    seconds = time.monotonic() - started
+    return Applied(report, session.context, seconds, whole=len(request.steps) > 1, production_gaps=gaps)
+
+
+def _is_installed(session: Session) -> bool:
+    return session.records is not None and session.records.has_complete_run
+
+
+def _read_production_gaps(session: Session) -> list[ProductionGap]:
+    gather(session.hosts, session.known, production_facts(session.context))
+    return find_production_gaps(session.context, Facts(session.known, CONTROLLER))
 
 
 def apply_and_print(options: Options, request: ApplyRequest, needs: Needs, *, doing: str) -> Applied:

@@ -22,6 +22,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import Status, Step
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
+from kbpg.health.production import ProductionGap
 
 
 @dataclass(frozen=True)
@@ -105,6 +106,8 @@ class Applied:
     context: Context
     seconds: float
     whole: bool
+    production_gaps: Sequence[ProductionGap] = ()
+    """Only after the cluster's first complete run."""
 
     @property
     def exit_code(self) -> int:
@@ -124,4 +127,5 @@ class Applied:
         elif summary:
             console.print_result(
                 output.format_apply_summary(self.report, self.context, self.seconds, whole=self.whole)
+                + output.format_production_gaps(self.production_gaps)
             )

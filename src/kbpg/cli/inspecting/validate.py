@@ -12,6 +12,7 @@ import typer
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
+from kbpg.cli.output import format_production_gaps
 from kbpg.cli.report.acceptance import OUTCOME_SYMBOLS, Document, build_report, seconds, summarize_results
 from kbpg.cli.report.files import prepare_report_directory, write_report_files
 from kbpg.cli.session import UserInteraction, open_session
@@ -22,6 +23,7 @@ from kbpg.drills.measurements import load_measurements_by_fault
 from kbpg.engine.needs import Access, Needs, Situation
 from kbpg.engine.options import Options
 from kbpg.health.acceptance import run as acceptance
+from kbpg.health.production import ProductionGap
 
 app = command_group()
 
@@ -75,7 +77,7 @@ def validate(
 
 
 def format_results(document: Document, written: list[Path]) -> list[Line]:
-    """Return the checks by group, the evidence for those that failed, and a summary."""
+    """Return the checks by group, the evidence for those that failed, a summary, and the production gaps."""
     style = Style.GOOD if document["passed"] else Style.BAD
     leader = document["topology"]["leader"]
     lines = [
@@ -89,7 +91,7 @@ def format_results(document: Document, written: list[Path]) -> list[Line]:
     lines += [Line(f"wrote {path}", Style.QUIET) for path in written]
     if not document["passed"]:
         lines.append(Line("hint: kbpg diagnose shows the cause and the fix", Style.HINT))
-    return lines
+    return lines + format_production_gaps([ProductionGap(**gap) for gap in document["production_gaps"]])
 
 
 def _format_check_result(check: Document, width: int) -> list[Line]:

@@ -20,6 +20,7 @@ from kbpg.engine.journal import Redactor
 from kbpg.health.acceptance.check import CheckOutcome
 from kbpg.health.acceptance.subject import HaproxyVersionFact
 from kbpg.health.diagnose import run_checks
+from kbpg.health.production import find_production_gaps
 from kbpg.inventory.access_rules import application_needs_pooler
 from kbpg.inventory.prediction import format_prediction, predict_data_loss, predict_recovery_times
 from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
@@ -119,6 +120,9 @@ def build_report(
         "recovery": _build_recovery_section(subject, drills or {}),
         "connection_strings": _list_connection_strings(subject),
         "versions": _list_component_versions(subject),
+        "production_gaps": [
+            asdict(gap) for gap in find_production_gaps(subject.context, subject.snapshot.facts)
+        ],
     }
     told: Document = mask_json_strings(document, Redactor.from_context(subject.context).mask)
     return told

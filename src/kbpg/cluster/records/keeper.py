@@ -106,6 +106,11 @@ class Records:
     def snapshot(self) -> Snapshot:
         return snapshot_of_contents(self._source, self._inventory.sources.shared, self.record.fingerprint)
 
+    @property
+    def has_complete_run(self) -> bool:
+        """Whether all steps have succeeded on all hosts, for any recorded revision."""
+        return any(each.result == "applied" for each in self.record.revisions)
+
     def _command(self, *words: str) -> str:
         return format_kbpg_command(self._inventory.path, *words)
 

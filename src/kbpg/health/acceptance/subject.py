@@ -11,7 +11,7 @@ from kbpg.cluster.assessment.problem import ProblemKind
 from kbpg.common.errors import HostError
 from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, NotKnown, ShellFact
+from kbpg.engine.facts import Fact, NotKnown, ShellFact, merge_facts
 from kbpg.engine.model import CLUSTER
 from kbpg.engine.transport.host import Output, Reader
 from kbpg.engine.transport.sql import Login
@@ -20,6 +20,7 @@ from kbpg.health.acceptance.trial_table import TrialTable
 from kbpg.health.check import CheckFunction
 from kbpg.health.collect import take_snapshot
 from kbpg.health.diagnose import run_checks_with_logs
+from kbpg.health.production import production_facts
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.access_rules import application_needs_pooler
 from kbpg.inventory.types import read_only_database_name
@@ -165,7 +166,7 @@ def collect_check_inputs(
 ) -> AcceptanceSubject:
     """Take a snapshot of all hosts, as `kbpg diagnose` does, and return the input for the checks."""
     more = dict.fromkeys(context.proxy_names, (make_pgbouncer_config_fact(context), HaproxyVersionFact()))
-    snapshot = take_snapshot(context, hosts, unreachable, more=more)
+    snapshot = take_snapshot(context, hosts, unreachable, more=merge_facts(more, production_facts(context)))
     return AcceptanceSubject(
         snapshot.context, found, hosts, run_checks_with_logs(snapshot, hosts).snapshot or snapshot
     )
