@@ -6,6 +6,7 @@ import copy
 import dataclasses
 import functools
 import json
+import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -49,11 +50,12 @@ from kbpg.health.collect import snapshot_queries
 from kbpg.health.diagnose import Diagnosis, run_checks
 from kbpg.health.incident_queries import DiskContentsFact, InodeUsersFact
 from kbpg.health.queries import (
+    BuildTimeFact,
     DiskUsage,
     HealthQueries,
     LogsFact,
     NeighboursFact,
-    OutdatedPgbouncerFact,
+    PgbouncerPackageFact,
     StepResources,
     SwappedFact,
     UnknownStatementsFact,
@@ -434,7 +436,8 @@ class Scenario:
             MissingVolumesFact: {},
             MissingLinkTargetFact: None,
             DataInUseFact: True,
-            OutdatedPgbouncerFact: "",
+            PgbouncerPackageFact: "1.26.2-1.pgdg13+1",
+            BuildTimeFact: time.time(),
             UnknownStatementsFact: (),
             ClockFact: ClockOffset(0.0, 0.01),
             NeighboursFact: (),

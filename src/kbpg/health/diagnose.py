@@ -31,6 +31,7 @@ from kbpg.health.checks import (
     docker,
     etcd,
     hosts,
+    image_builds,
     indexes,
     known_bugs,
     layout,
@@ -122,6 +123,7 @@ def all_checks(capabilities: Capabilities) -> tuple[Check, ...]:
         *clients.CLIENT_CHECKS,
         *proxies.PAUSE_CHECKS,
         *secret_files.SECURITY_CHECKS,
+        *image_builds.CHECKS,
         *containers.DRIFT_CHECKS,
         *promises.CHECKS,
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
+from datetime import datetime
 
 from kbpg.cluster.assessment.log_promise import LogTailFact
 from kbpg.cluster.assessment.queries import PostgresFact
@@ -25,7 +26,14 @@ from kbpg.services.alter_system import OVERRIDES_QUERY
 from kbpg.services.consensus import consensus_store, member_status_fact
 from kbpg.services.damaged_pages import LoggedPagesFact
 from kbpg.services.divergence import BranchFact
-from kbpg.services.docker import PROXY_CONTAINERS, ContainerProbe, ContainersFact, ImagesFact, main_containers
+from kbpg.services.docker import (
+    LABEL_REVISION,
+    PROXY_CONTAINERS,
+    ContainerProbe,
+    ContainersFact,
+    ImagesFact,
+    main_containers,
+)
 from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.installed_certificates import installed_tls_fact
 from kbpg.services.invalid_indexes import INVALID_INDEXES_QUERY
@@ -55,6 +63,7 @@ from kbpg.steps.images import HAPROXY_IMAGE, PGBOUNCER_IMAGE
 from kbpg.steps.resources import container
 from kbpg.steps.resources.collations import COLLATIONS_QUERY
 from kbpg.steps.resources.databases import VECTOR_DISTANCE_QUERY, extensions_fact
+from kbpg.steps.resources.image import Images
 from kbpg.steps.resources.live_restore import DaemonFileFact
 from kbpg.steps.resources.probe import Probe
 from kbpg.steps.resources.versions import versions_fact
@@ -202,39 +211,48 @@ class SwappedFact(ShellFact[int | None]):
 
 
 @dataclass(frozen=True)
-class OutdatedPgbouncerFact(ContainerProbe[str]):
-    """The running PgBouncer's package version if it lacks the fix; "unknown" without a record; else ""."""
+class PgbouncerPackageFact(ContainerProbe[str]):
+    """The running PgBouncer's package version; "" if its image has no record of it."""
 
-    fixed: str = "1.26.1"
-    backported: str = "1.24.1-1+deb13u3"
     container = PGBOUNCER
 
     @property
-    def _is_fixed(self) -> str:
-        """A shell condition on the version in `v`."""
-        compare = 'dpkg --compare-versions "${v:-0}"'
-        return (
-            f"{{ {compare} ge {self.fixed} || {{ {compare} ge {self.backported} && {compare} lt 1.25; }}; }}"
-        )
-
-    @property
     def shortcut(self) -> str:
-        """Succeed only for a fixed version. The host may lack dpkg."""
-        read = f"v=$(sed -n 's/^Version: //p' \"$root{_PGBOUNCER_PACKAGE}\")"
-        return f"{read} && {self._is_fixed}"
+        return f"sed -n 's/^Version: //p' \"$root{_PGBOUNCER_PACKAGE}\""
 
     @property
     def script(self) -> str:
-        inside = (
-            f"v=$(sed -n 's/^Version: //p' {_PGBOUNCER_PACKAGE} 2>/dev/null); "
-            f'{self._is_fixed} || echo "${{v:-unknown}}"'
-        )
+        inside = f"sed -n 's/^Version: //p' {_PGBOUNCER_PACKAGE} 2>/dev/null; true"
         return shlex.join(["docker", "exec", PGBOUNCER, "sh", "-c", inside])
 
     def parse(self, output: Output) -> str:
         if not output.ok:
             raise NotKnown("PgBouncer's container is not running")
         return output.stdout.strip()
+
+
+@dataclass(frozen=True)
+class BuildTimeFact(ShellFact[float]):
+    """The Unix time at which an image's packages were upgraded.
+
+    The image's own date can be much later, because a rebuild may take that layer from Docker's cache. An image that
+    only copies packages from another stage has no such layer, but its revision's label is cached with them.
+    """
+
+    image: str
+    asks_docker = True
+
+    @property
+    def script(self) -> str:
+        history = "docker history --human=false --no-trunc --format '{{.CreatedAt}} {{.CreatedBy}}'"
+        newest = f"awk '/apt-get [$]options upgrade|LABEL {LABEL_REVISION}=/ {{ print $1; exit }}'"
+        return f"{history} {shlex.quote(self.image)} | {newest}"
+
+    def parse(self, output: Output) -> float:
+        try:
+            return datetime.fromisoformat(output.stdout.strip()).timestamp()
+        except ValueError:
+            raise NotKnown(f"could not read the history of {self.image}") from None
 
 
 @dataclass(frozen=True)
@@ -436,6 +454,12 @@ def list_step_resources(context: Context) -> StepResources:
     ]
 
 
+def sample_hosts_by_image(items: StepResources) -> dict[str, str]:
+    """Return one host for each of the cluster's images. All have the same build, so the others are not queried."""
+    resources = [item.resource for _, item in items if isinstance(item.resource, Images)]
+    return {spec.name: each.hosts[0] for each in resources for spec in each.specs if each.hosts}
+
+
 def build_diagnosis_queries(context: Context, items: StepResources) -> FactsByHost:
     """Return, by host, what the resources in `items`, the status hooks and the core's checks need."""
     ask = HealthQueries(context)
@@ -443,6 +467,8 @@ def build_diagnosis_queries(context: Context, items: StepResources) -> FactsByHo
     for _, item in items:
         for name, fact in item.resource.required_facts(item.place, context):
             found.setdefault(name, []).append(fact)
+    for image, name in sample_hosts_by_image(items).items():
+        found[name] += [ImagesFact((image,)), BuildTimeFact(image)]
     for host in context.inventory.hosts:
         found.setdefault(host.name, []).append(installed_tls_fact(context, host.name, HOST_CERTIFICATE_FILE))
     for name in context.db_names:
@@ -480,7 +506,7 @@ def _docker_queries(context: Context, host: str) -> list[Fact[object]]:
         if host in context.db_names
         else []
     )
-    return [*found, *on_node, *([OutdatedPgbouncerFact()] if host in context.proxy_names else [])]
+    return [*found, *on_node, *([PgbouncerPackageFact()] if host in context.proxy_names else [])]
 
 
 def _queries_for_any_host(context: Context, host: str, ask: HealthQueries) -> Iterable[Fact[object]]:

@@ -186,6 +186,9 @@ class _Updater:
                 continue
             built = package_versions(self._builder, candidate.name)
             self._builds.changes += images.diff_package_versions(spec.name, installed[spec.name], built)
+        outdated = {*self._builds.failures, *(each.image for each in self._builds.changes)}
+        specs = (spec for spec, _ in images.cluster_images(self._current).values())
+        self._state = self._state.with_checks({s.name: s.inputs for s in specs if s.name not in outdated})
         self._record(not_built=self._builds.reasons)
         return True
 

@@ -44,6 +44,8 @@ class Builds:
     failures: dict[str, KbpgError] = field(default_factory=dict)
     unchanged: set[str] = field(default_factory=set)
     """The images whose new build has the same software."""
+    incomplete: set[str] = field(default_factory=set)
+    """The images whose build could not reach every package source."""
 
     def blocked(self, context: Context) -> list[str]:
         """Return the images that cannot be updated: those that have failed, and those that share their layers."""
@@ -132,7 +134,7 @@ def build_revision(runtime: Runtime, revision: str, *, pull: bool) -> Builds:
     try:
         for name, (spec, _) in new.items():
             try:
-                image.build_images(builder, [spec.for_cluster(runtime)], runtime.report)
+                builds.incomplete |= image.build_images(builder, [spec.for_cluster(runtime)], runtime.report)
             except (BuildFailed, CommandTimeout) as error:
                 builds.failures[name] = error
         blocked = builds.blocked(context)
@@ -165,9 +167,19 @@ def _save_previous_images(builder: Writer, specs: Sequence[ImageSpec]) -> list[I
 
 
 def _has_same_software(host: Writer, builder: Writer, built: ImageSpec) -> bool:
-    """On the builder, the build has moved the cluster's image to another tag."""
-    running = software_checksum(host, built.previous_tag if host is builder else built.name)
+    """On the builder, the build has moved the cluster's image to another tag.
+
+    An image that was built on a stand-in is replaced by one that was not, whatever its software.
+    """
+    tag = built.previous_tag if host is builder else built.name
+    if _is_stand_in(host, tag) and not _is_stand_in(builder, built.name):
+        return False
+    running = software_checksum(host, tag)
     return running is not None and running == software_checksum(builder, built.name)
+
+
+def _is_stand_in(host: Writer, tag: str) -> bool:
+    return any(found.is_stand_in for found in inspect_images(host, [tag]).values())
 
 
 def _remove_unused_build(builder: Writer, built: ImageSpec) -> None:
@@ -182,12 +194,17 @@ def record_builds(records: Records, context: Context, revision: str, builds: Bui
     state = records.record.images.for_revision(context.inventory.build.revision)
     if revision != state.build_revision:
         state = state.leaving_behind(revision, cluster_images(context), builds.left_behind(context))
+    up_to_date = builds.unchanged - builds.incomplete
+    specs = (spec for spec, _ in cluster_images(context).values())
+    state = state.with_checks({spec.name: spec.inputs for spec in specs if spec.name in up_to_date})
     records.record_image_updates(state.model_copy(update={"not_built": builds.reasons}))
 
 
 def _pull_base_images(runtime: Runtime, builder: Writer) -> None:
     bases = runtime.context.inventory.images
     for base in (bases.debian, bases.python, bases.pgvector):
+        if runtime.context.inventory.is_lab and _is_stand_in(builder, base):
+            continue  # no registry has it
         runtime.report(f"pulling {base} on {builder.name}")
         try:
             builder.run(["docker", "pull", "--quiet", base], timeout=BUILD_TIMEOUT)

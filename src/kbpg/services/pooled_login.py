@@ -5,15 +5,19 @@ from __future__ import annotations
 from kbpg.credentials.scram import is_verifier
 from kbpg.engine.context import Context
 from kbpg.engine.transport.sql import Login
+from kbpg.services.layout import POOLER_USER
 
 
 def pooled_login(context: Context) -> Login:
     """Return the application's login, or the superuser's if the application's password is unknown.
 
-    That stays out of the application's database, whose search_path it could not override through PgBouncer.
+    Without `superuser_access`, it is then the auth role's. Both stay out of the application's database, whose
+    search_path they could not override through PgBouncer.
     """
     credentials = context.credentials
     port = context.inventory.ports.pgbouncer
-    if is_verifier(credentials.app_password):
+    if not is_verifier(credentials.app_password):
+        return context.application_login(port)
+    if context.inventory.pgbouncer.superuser_access:
         return context.make_login(credentials.superuser, "superuser_password", "postgres", port)
-    return context.application_login(port)
+    return context.make_login(POOLER_USER, "pgbouncer_password", "postgres", port)

@@ -1,4 +1,4 @@
-"""An unattended update of all images: killed, repeated, and rolled back by hand."""
+"""Updates of all images: after the notice about their age, and unattended, killed and rolled back by hand."""
 
 import pytest
 from tests.lab.harness import DB, HOSTS, PROXIES
@@ -9,10 +9,32 @@ from tests.lab.windows import open_window
 from kbpg.drills.lab.docker import docker
 
 RUN = ("maintenance", "run", "--now")
+WRAPPER = "/usr/local/bin/docker"
+BACKDATE_IMAGES = f"""cat > {WRAPPER} <<'END' && chmod +x {WRAPPER}
+#!/bin/sh
+[ "$1" = history ] || exec /usr/bin/docker "$@"
+/usr/bin/docker "$@" | sed 's/^[0-9]*-[0-9]*-[0-9]*T/2026-01-01T/'
+END"""
+"""Editing an image's own dates would change its id, so that its containers would be out of date."""
 
 
 def built_images():
     return set(docker("images", "--all", "--quiet", "--filter", "label=kbpg.revision").split())
+
+
+def test_an_update_that_finds_nothing_clears_the_notice_about_old_images(cluster):
+    started = cluster.started()
+    try:
+        cluster.everywhere(BACKDATE_IMAGES)
+        notice = cluster.findings()["image-old"]
+        assert notice["severity"] == "notice"
+        assert notice["remedy"].endswith(" images update")
+        assert cluster.json("images", "update")["outcomes"] == []
+        diagnosis = cluster.json("diagnose")
+    finally:
+        cluster.everywhere(f"rm -f {WRAPPER}")
+    assert "image-old" not in {each["id"] for each in diagnosis["findings"]}
+    assert cluster.started() == started
 
 
 @pytest.mark.layout("backup")

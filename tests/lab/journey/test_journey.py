@@ -140,7 +140,9 @@ def test_status_diagnose_and_validate(cluster: Lab, tmp_path: Path) -> None:
     diagnosis = kbpg(cluster, "diagnose")
     assert diagnosis["healthy"]
     expected = [] if cluster.pgvector == CURRENT_PGVECTOR else ["pgvector-vulnerable"]
-    assert [each["id"] for each in diagnosis["findings"]] == expected
+    # Whether a source offers a fixed PgBouncer, and how old Docker's cache is, depends on the machine
+    found = [each["id"] for each in diagnosis["findings"]]
+    assert [name for name in found if name not in ("pgbouncer-vulnerable", "image-old")] == expected
     checks = kbpg(cluster, "validate", "--report", str(tmp_path))["checks"]
     assert {check["outcome"] for check in checks} == {"passed"}
     assert json.loads((tmp_path / "report.json").read_text())["passed"]

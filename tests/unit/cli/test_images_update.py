@@ -22,6 +22,17 @@ INVENTORY = f"cluster: {{name: kb}}\n{HOSTS}"
 IMAGES = ("node", "proxy")
 
 
+def spec(name):
+    return SimpleNamespace(name=name, inputs=f"inputs of {name}")
+
+
+def assert_recorded(update, expected, checked):
+    update.record.assert_called_once()
+    (found,) = update.record.call_args.args
+    assert list(found.checks) == checked
+    assert found.model_copy(update={"checks": {}}) == expected
+
+
 @pytest.fixture
 def update(monkeypatch, tmp_path):
     """Until a test changes `builds`, no image has new software."""
@@ -39,7 +50,7 @@ def update(monkeypatch, tmp_path):
     monkeypatch.setattr(command.ContainerRollout, "hosts_with_other_images", lambda *_: [])
     monkeypatch.setattr(command, "_roll_out", found.roll_out)
     monkeypatch.setattr(images, "build_revision", lambda *_, pull: found.builds)
-    monkeypatch.setattr(images, "cluster_images", lambda _: dict.fromkeys(IMAGES))
+    monkeypatch.setattr(images, "cluster_images", lambda _: {name: (spec(name), []) for name in IMAGES})
     monkeypatch.setattr(images, "image_groups", lambda _: [(name,) for name in IMAGES])
     return found
 
@@ -55,7 +66,7 @@ def test_without_new_software_nothing_is_confirmed_or_changed(update, capsys):
     assert "the images are up to date; nothing was restarted" in output.err
     assert output.out == ""
     assert_nothing_was_changed(update)
-    update.record.assert_called_once_with(ImageUpdates())
+    assert_recorded(update, ImageUpdates(), checked=["node", "proxy"])
 
 
 def test_without_new_software_the_json_is_that_of_an_empty_run(update, capsys):
@@ -72,7 +83,7 @@ def test_a_failed_build_is_not_reported_as_up_to_date(update, capsys):
     assert "could not build an update of node" in errors
     assert "up to date" not in errors
     assert_nothing_was_changed(update)
-    update.record.assert_called_once_with(ImageUpdates(not_built={"node": "no source offers lib"}))
+    assert_recorded(update, ImageUpdates(not_built={"node": "no source offers lib"}), checked=["proxy"])
 
 
 def test_new_software_is_rolled_out_only_after_confirmation(update, capsys):
@@ -83,5 +94,5 @@ def test_new_software_is_rolled_out_only_after_confirmation(update, capsys):
 
     assert run_command_line(["images", "update", "--yes"]) == 0
     revision = load(Path("inventory.yaml")).build.revision
-    update.record.assert_called_once_with(ImageUpdates(build_revision=revision, current={"proxy": ""}))
+    assert_recorded(update, ImageUpdates(build_revision=revision, current={"proxy": ""}), checked=["proxy"])
     update.roll_out.assert_called_once()

@@ -1626,7 +1626,8 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "backup-repository-space", "backup-test-failed",  # in test_backup_health.py
         "data-hidden",  # in test_promises.py
         "backup-lock",  # in test_object_lock.py
-        "pgbouncer-vulnerable", "port-blocked", "volume-unmounted",  # in test_server_findings.py
+        "image-old", "image-stand-in", "pgbouncer-vulnerable",  # in test_image_findings.py
+        "port-blocked", "volume-unmounted",  # in test_server_findings.py
         "slot-lost", "slot-lagging", "slot-not-replicated", "slot-unmanaged",  # in test_cdc_findings.py
         "maintenance-failed", "maintenance-skipped", "maintenance-missed",  # in test_maintenance_run.py
         "no-failover", "backup-same-host", "keepalived-down", "virtual-ip",  # in the lab

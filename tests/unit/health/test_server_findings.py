@@ -1,4 +1,4 @@
-"""Findings about firewalls, volumes and package versions."""
+"""Findings about firewalls and volumes."""
 
 import subprocess
 
@@ -6,7 +6,6 @@ import pytest
 from tests.fakes.health_scenario import Scenario
 
 from kbpg.engine.transport.host import Output
-from kbpg.health.queries import OutdatedPgbouncerFact
 from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact
 from kbpg.services.volumes import MissingVolumesFact
 from kbpg.steps.resources.firewall import LoadedRules, RulesFact
@@ -102,13 +101,3 @@ def test_fstab_is_compared_with_what_is_mounted(tmp_path, fstab, missing):
     script = fact.script.replace("/etc/fstab", f"{tmp_path}/fstab")
     printed = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=True).stdout
     assert list(fact.parse(Output(0, printed))) == [fact.paths[0]] * missing
-
-
-@pytest.mark.parametrize(
-    ("version", "remedy"), [("1.24.1-1+deb13u2", "kbpg images update"), ("unknown", "kbpg apply-all")]
-)
-def test_an_older_pgbouncer_is_flagged(version, remedy):
-    scenario = Scenario()
-    scenario.report("proxy-1", OutdatedPgbouncerFact(), version)
-    (finding,) = scenario.diagnose().findings_with_ids("pgbouncer-vulnerable")
-    assert (finding.host, finding.remedy) == ("proxy-1", remedy)

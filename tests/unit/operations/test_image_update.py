@@ -26,6 +26,7 @@ from kbpg.engine.lock import HostLocks, LockTaken
 from kbpg.engine.model import CLUSTER, CONTROLLER, STOPS_PRIMARY, Step
 from kbpg.engine.run import Run
 from kbpg.engine.transport.host import Output
+from kbpg.inventory.model import Inventory
 from kbpg.operations import container_rollout, image_bundle, images
 from kbpg.operations.image_update import (
     ImageUpdatePhase,
@@ -354,6 +355,47 @@ def test_a_manual_update_replaces_software_that_is_no_package_or_is_unknown(clus
                 found["Config"]["Labels"]["checksum"] = checksum
     assert cluster.update_manually().changes == []
     assert set(cluster.containers()).isdisjoint(before)
+
+
+@pytest.mark.parametrize("update", [Cluster.update, Cluster.update_manually])
+def test_the_hosts_record_the_images_that_an_update_has_found_up_to_date(cluster, update):
+    def checked():
+        cluster.open()
+        return {name: check.inputs for name, check in cluster.records.record.images.checks.items()}
+
+    cluster.build_output = "kbpg-warning: E: Failed to fetch\n"
+    update(cluster)
+    assert checked() == {}
+
+    cluster.build_output = ""
+    cluster.available[PATRONI] = "2"
+    update(cluster)
+    assert checked() == {HAPROXY: haproxy_image(cluster.open().context).inputs}
+
+    update(cluster)
+    current = images.cluster_images(cluster.open().context)
+    assert checked() == {name: spec.inputs for name, (spec, _) in current.items()}
+
+
+def test_a_manual_update_replaces_an_image_on_a_stand_in_that_has_the_same_software(cluster):
+    before = cluster.containers()
+    for host in cluster.machines.values():
+        for found in host.images.values():
+            found["Config"]["Labels"]["kbpg.stand-in"] = "1"
+    cluster.update_manually()
+    assert set(cluster.containers()).isdisjoint(before)
+
+
+@pytest.mark.parametrize("is_lab", [False, True])
+def test_a_stand_in_is_replaced_by_the_public_image_except_in_a_lab(cluster, monkeypatch, is_lab):
+    monkeypatch.setattr(Inventory, "is_lab", is_lab)
+    runtime = cluster.open()
+    debian = runtime.context.inventory.images.debian
+    monkeypatch.setattr(images, "_is_stand_in", lambda _, name: name == debian)
+    builder = Mock()
+    images._pull_base_images(runtime, builder)
+    pulled = [call.args[0][-1] for call in builder.run.call_args_list]
+    assert (len(pulled), debian in pulled) == ((2, False) if is_lab else (3, True))
 
 
 def test_rollbacks_find_the_images_on_either_side_of_an_unattended_update(cluster):

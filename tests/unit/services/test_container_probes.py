@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
-import shutil
-import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
 from tests.fakes.shell_answers import answers_of
 
-from kbpg.health.queries import OutdatedPgbouncerFact, UnknownStatementsFact
+from kbpg.health.queries import PgbouncerPackageFact, UnknownStatementsFact
 from kbpg.services.docker import ContainerProbe, ContainersFact, ImagesFact
 from kbpg.services.raft import RAFT_PATCH, RaftPatchFact
 
@@ -60,22 +57,6 @@ def test_other_log_drivers_are_read_through_docker(tmp_path: Path, log: str) -> 
     assert run_probe(tmp_path, UnknownStatementsFact(), UNKNOWN, log) == (UNKNOWN,)
 
 
-@pytest.mark.skipif(not shutil.which("dpkg"), reason="needs dpkg")
-@pytest.mark.parametrize(
-    ("version", "is_vulnerable"),
-    [
-        ("1.24.1-1+deb13u2", True),
-        ("1.24.1-1+deb13u3", False),
-        ("1.26.0-1.pgdg13+1", True),
-        ("1.26.1-1.pgdg13+1", False),
-    ],
-)
-def test_pgbouncer_needs_the_fixed_release_or_debians_backport(version: str, is_vulnerable: bool) -> None:
-    inside = shlex.split(OutdatedPgbouncerFact().script)[-1]
-    printed = subprocess.check_output(["sh", "-c", f"sed() {{ echo {version}; }}; {inside}"], text=True)
-    assert printed.split() == [version] * is_vulnerable
-
-
 def test_docker_exec_is_used_if_the_root_directory_cannot_be_read(tmp_path: Path) -> None:
     assert run_probe(tmp_path, RaftPatchFact(), RAFT_PATCH) is True
-    assert run_probe(tmp_path, OutdatedPgbouncerFact(), "1.24.1-1") == "1.24.1-1"
+    assert run_probe(tmp_path, PgbouncerPackageFact(), "1.24.1-1") == "1.24.1-1"

@@ -25,7 +25,6 @@ from kbpg.health.check import (
 from kbpg.health.checks.containers import apply_step_remedy, last_log_lines
 from kbpg.health.checks.pools import check_waiting_clients, waits_for_full_pool
 from kbpg.health.finding import Action, Repair, Severity, step_repair
-from kbpg.health.queries import OutdatedPgbouncerFact
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.types import read_only_database_name
 from kbpg.services.haproxy import Server
@@ -375,25 +374,7 @@ def check_vector_queries(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(proxy, f"could not compute the distance between two vectors: {why or rows}")
 
 
-def check_pgbouncer_vulnerability(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the proxies whose PgBouncer package may lack the fix for CVE-2026-107350."""
-    fact = OutdatedPgbouncerFact()
-    for name in snapshot.connected_proxies:
-        if version := snapshot.facts.get_or_none(fact, name):
-            seen = f"the package version is {version}; {fact.fixed} and {fact.backported} fix CVE-2026-107350"
-            yield Observation(name, seen, remedy="{kbpg} apply-all" if version == "unknown" else "")
-
-
 PGBOUNCER_CHECKS = (
-    Check(
-        "pgbouncer-vulnerable",
-        "PgBouncer has a known vulnerability",
-        Severity.WARNING,
-        "older packages allow an authentication bypass",
-        "{kbpg} images update",
-        check_pgbouncer_vulnerability,
-        part=PGBOUNCER,
-    ),
     Check(
         "pgbouncer-silent",
         "PgBouncer is not responding",

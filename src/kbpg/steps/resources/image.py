@@ -215,12 +215,15 @@ def _tag_as_previous(host: Writer, specs: Sequence[ImageSpec]) -> list[ImageSpec
     return replaced
 
 
-def build_images(host: Writer, specs: Sequence[ImageSpec], report: Callable[[str], None]) -> None:
-    """Build images on a host. Raises `HostError`."""
+def build_images(host: Writer, specs: Sequence[ImageSpec], report: Callable[[str], None]) -> set[str]:
+    """Build images on a host, and return those that may lack package updates. Raises `HostError`."""
     _tag_as_previous(host, specs)
+    incomplete = set()
     for spec in specs:
         for warning in build_image(host, spec, report):
             report(f"warning: {spec.name} may lack security fixes: {warning}")
+            incomplete.add(spec.name)
+    return incomplete
 
 
 def load_images(
