@@ -15,7 +15,7 @@ jobs:
     outputs:
       names: ${{ steps.list.outputs.names }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - id: list
@@ -33,7 +33,7 @@ jobs:
       matrix:
         shard: ${{ fromJSON(needs.shards.outputs.names) }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the takeover shard installs older commits
           persist-credentials: false
@@ -48,7 +48,7 @@ jobs:
       - if: failure()
         run: sudo chown -R "$USER" .test-results
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: test-results-${{ matrix.shard }}
           path: .test-results

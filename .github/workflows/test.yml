@@ -14,7 +14,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # upgrade tests install older commits
           persist-credentials: false
@@ -23,7 +23,7 @@ jobs:
       - if: failure()
         run: sudo chown -R "$USER" .test-results
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: test-results
           path: .test-results

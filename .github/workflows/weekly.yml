@@ -24,7 +24,7 @@ jobs:
         profile: [stable, ubuntu] # the servers: Debian 13 and Ubuntu 24.04
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - uses: ./.github/actions/prepare-runner
@@ -43,7 +43,7 @@ jobs:
       - if: failure()
         run: sudo chown -R "$USER" .test-results
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: test-results-${{ matrix.profile }}-${{ matrix.runner }}
           path: .test-results
