@@ -144,7 +144,7 @@ class _Dumper(yaml.SafeDumper):
 
 
 def _represent_unquoted(dumper: yaml.SafeDumper, word: _UnquotedScalar) -> yaml.ScalarNode:
-    tag = dumper.resolve(yaml.ScalarNode, str(word), (True, False))  # type: ignore[no-untyped-call]
+    tag = dumper.resolve(yaml.ScalarNode, str(word), (True, False))
     return yaml.ScalarNode(tag, str(word))
 
 

@@ -35,7 +35,7 @@ KEEPALIVES = {
 """Without them, pg_rewind would wait two hours for a source that has lost power."""
 SESSION_OPTIONS = format_options(OWN_SETTINGS)
 """pg_rewind disables transaction_timeout by itself."""
-CONNECTION_LIMITS = {"connect_timeout": 10, "options": SESSION_OPTIONS, **KEEPALIVES}
+CONNECTION_LIMITS: dict[str, Any] = {"connect_timeout": 10, "options": SESSION_OPTIONS, **KEEPALIVES}
 ENVIRONMENT = {"LC_ALL": "C", "PGOPTIONS": SESSION_OPTIONS, "PGMAXPROTOCOLVERSION": "3.0"}
 
 logger = logging.getLogger("kbpg")
