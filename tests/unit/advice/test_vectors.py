@@ -12,6 +12,7 @@ from tests.unit.advice.servers import advise
 from kbpg.capabilities.advice.health.recall import RecallRequest, measure_recall
 from kbpg.capabilities.advice.health.vector_memory import find_oversized_indexes
 from kbpg.capabilities.advice.health.vector_searches import find_unindexed_searches
+from kbpg.capabilities.advice.services import search_effort
 from kbpg.common.errors import KbpgError
 
 pytestmark = pytest.mark.external
@@ -148,6 +149,33 @@ def test_recall_matches_an_exact_search_with_held_out_queries(server, method):
     tried = {each["value"]: each for each in item.details["measurements"]}
     one_less = tried[item.details["sufficient"] - 1]
     assert one_less["recall"] - one_less["margin"] < 0.9
+
+
+@pytest.mark.parametrize(
+    ("default", "setting", "current"),
+    [("1", None, 1), ("4", None, 4), ("0", None, 5), ("-1", None, 5), ("-1", 2, 2), ("-1", -1, 5)],
+)
+def test_the_default_number_of_probes_is_the_servers(server, monkeypatch, default, setting, current):
+    """A default that is not positive stands for the square root of the lists."""
+    monkeypatch.setattr(search_effort, "_DEFAULTS_QUERY", f"select 'ivfflat.probes', '{default}'")
+    server.sql(f"create table t as {ROWS} limit 300; create index on t using ivfflat (v) with (lists = 30)")
+    if setting:
+        server.admin(f"alter role owner in database app set ivfflat.probes = {setting}")
+    assert measure(server).details["current"] == current
+
+
+def test_iterative_scans_are_measured_as_the_application_has_them(server):
+    server.sql(f"create table t as {ROWS} limit 300; create index on t using hnsw (v vector_l2_ops)")
+
+    def recall_with_iterative_scan(**modes):
+        for role, mode in modes.items():
+            server.admin(f"alter role {role} in database app set hnsw.iterative_scan = {mode}")
+        return measure(server, current=2).details["recall"]
+
+    default = recall_with_iterative_scan()
+    assert recall_with_iterative_scan(admin="relaxed_order") == default
+    assert recall_with_iterative_scan(owner="off") <= 0.2
+    assert recall_with_iterative_scan(admin="off", owner="relaxed_order") > 0.8
 
 
 def test_any_of_several_equally_near_rows_is_correct(server):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -23,6 +24,9 @@ select oid, oid::regrole::text
    and has_database_privilege(oid, current_database(), 'connect')
  order by rolsuper fetch first row with ties
 """
+_DEFAULTS_QUERY = (
+    "select name, boot_val from pg_settings where name ~ '^(hnsw|ivfflat)[.]' and context = 'user'"
+)
 # In ascending precedence
 _SETTINGS_QUERY = """
 select lower(name), value from (
@@ -54,15 +58,18 @@ class SearchEffort:
 
 
 def read_search_effort(connection: psycopg.Connection[Any], index: Index) -> SearchEffort:
+    connection.execute("load 'vector'")  # pg_settings has only the settings of loaded libraries
+    defaults = dict(connection.execute(_DEFAULTS_QUERY).fetchall())
     if index.method == "hnsw":
         name = "hnsw.ef_search"
-        default = DEFAULT_EF_SEARCH
+        default = _number(defaults.get(name), DEFAULT_EF_SEARCH)
         maximum = MAX_EF_SEARCH
     else:
         options = dict(each.split("=", 1) for each in index.options)
         name = "ivfflat.probes"
-        default = 1
         maximum = _number(options.get("lists"), DEFAULT_LISTS)
+        # From pgvector 1.0.0, the default is no fixed number, but the square root of the lists
+        default = _number(defaults.get(name), math.isqrt(maximum))
 
     roles = defaultdict(list)
     settings_by_value = {}
@@ -70,9 +77,10 @@ def read_search_effort(connection: psycopg.Connection[Any], index: Index) -> Sea
         settings = dict(connection.execute(_SETTINGS_QUERY, [oid]).fetchall())
         value = _number(settings.get(name), default)
         roles[value].append(role)
-        settings_by_value[value] = settings
+        settings_by_value[value] = defaults | settings
     return SearchEffort(name, maximum, dict(roles), settings_by_value[min(roles)])
 
 
 def _number(text: str | None, default: int) -> int:
-    return int(text) if text and text.isdecimal() else default
+    """Return `default` unless the text is a positive integer."""
+    return int(text) if text and text.isdecimal() and int(text) > 0 else default
