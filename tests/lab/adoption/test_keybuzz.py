@@ -1,4 +1,4 @@
-"""The cluster that the KeyBuzz scripts left is prepared with the script in docs/adopting.md, and then adopted."""
+"""The cluster that the KeyBuzz scripts left is prepared with templates/adoption/prepare.sh, and then adopted."""
 
 import re
 import subprocess
@@ -12,7 +12,7 @@ from tests.lab.harness import DB, ENVIRONMENT
 from tests.lab.load import writing
 
 ROOT = Path(__file__).parents[3]
-[SCRIPT] = re.findall(r"```bash\n(.*?)```", (ROOT / "docs/adopting.md").read_text(), re.DOTALL)
+SCRIPT = ROOT / "templates/adoption/prepare.sh"
 DATA = "/opt/keybuzz/postgres/data"
 MOUNT = f"mkdir -p /srv/volume {DATA} && mount --bind /srv/volume {DATA}"
 SSH = """\
@@ -97,12 +97,11 @@ def use_repository_inventory(lab, lab_settings):
 
 
 def prepare(directory, *, fails=False):
-    """Run the manual's script, and return its output."""
-    (directory / "prepare.sh").write_text(SCRIPT)
+    """Run the script, and return its output."""
     (directory / "ssh").write_text(SSH)
     (directory / "ssh").chmod(0o755)
     ran = subprocess.run(
-        ["bash", "prepare.sh"],
+        ["bash", SCRIPT, *(f"root@{host}" for host in DB)],
         cwd=directory,
         env=ENVIRONMENT | {"PATH": f"{directory}:{ENVIRONMENT['PATH']}"},
         stdout=subprocess.PIPE,
