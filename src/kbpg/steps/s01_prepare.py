@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import PurePosixPath
 
 from kbpg.engine.context import Context
-from kbpg.engine.model import CLUSTER, Placed, Resource, Stage
+from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Resource, Stage
 from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import LOOPBACK
@@ -26,10 +26,14 @@ from kbpg.services.layout import (
 from kbpg.services.templates import render, templates_directory
 from kbpg.steps import s03_haproxy, s04_pgbouncer
 from kbpg.steps.hooks import InstallHooks
+from kbpg.steps.images import checked_patroni_image
 from kbpg.steps.resources import firewall, system
 from kbpg.steps.resources.admissions import NoAccidentalAdmission
+from kbpg.steps.resources.adoption import SavedOriginalConfiguration
 from kbpg.steps.resources.files import DataDirectoryOwner, Directory, File
 from kbpg.steps.resources.firewall import FIREWALL_UNIT, FirewallRules, SystemdUnit
+from kbpg.steps.resources.image import Images
+from kbpg.steps.resources.image_rollout import ImageCheckedFirst, ImageCheckedRollout
 from kbpg.steps.resources.live_restore import LiveRestore
 from kbpg.steps.resources.ownership import ServiceFilesOwner
 from kbpg.steps.resources.preflight.ports import RequiredPort
@@ -39,7 +43,9 @@ from kbpg.steps.resources.system import Docker, DockerAtBoot, Nftables, TimeServ
 from kbpg.steps.resources.virtual_ip import virtual_ip_requirement
 
 
-def stages(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
+def stages(
+    context: Context, *, adopting: bool = False, allow_collation_change: bool = False
+) -> Sequence[Stage]:
     """Return the stages of step 01; with `report` in the inventory, sysctls and clock are left alone."""
     inventory = context.inventory
     hosts = inventory.hosts
@@ -57,6 +63,8 @@ def stages(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
     found += virtual_ip_requirement(context)
     if prepare.install_docker:
         found.append(Stage("docker", tuple(Placed(host.name, Docker()) for host in hosts)))
+    if adopting:
+        found += _adoption_stages(context, allow_collation_change=allow_collation_change)
     found.append(
         Stage("directories", tuple(p for host in hosts for p in _directory_resources(context, host)))
     )
@@ -76,6 +84,25 @@ def stages(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
     admissions = NoAccidentalAdmission(context, adopting=adopting)
     found.append(Stage("access", (Placed(CLUSTER, admissions),), requirement=True))
     return found
+
+
+def _adoption_stages(context: Context, *, allow_collation_change: bool) -> Sequence[Stage]:
+    """Check the new image and save the existing configuration, before anything else is changed.
+
+    Only the image itself can report its collations, so one host gets it here instead of in step 02.
+    """
+    first = context.inventory.first_db.name
+    image = checked_patroni_image(context)
+    rollout = ImageCheckedRollout(context, image, allow_collation_change=allow_collation_change)
+    copies = tuple(
+        Placed(host.name, SavedOriginalConfiguration(context, host.name, container))
+        for host in context.inventory.hosts
+        for container in main_containers(context.inventory, host.name).names
+    )
+    return (
+        Stage("image", (Placed(CONTROLLER, Images(PATRONI, [image], [first])),)),
+        Stage("original configuration", copies, ImageCheckedFirst(rollout, first)),
+    )
 
 
 def host_requirements(context: Context, host: Host) -> HostRequirements:

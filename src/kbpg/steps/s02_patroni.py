@@ -28,7 +28,7 @@ from kbpg.steps.node import (
 from kbpg.steps.resources.adoption import (
     AdoptedClusterRecord,
     AdoptionDone,
-    SavedOriginalConfiguration,
+    NoOtherPatroniFiles,
     SwitchoverPrerequisites,
 )
 from kbpg.steps.resources.certificate_names import HaproxyServerNames
@@ -182,7 +182,7 @@ def _adoption_stages(context: Context, rollout: Rollout) -> Sequence[Stage]:
     roles = [*_patroni_roles(context), Role(context, credentials.app_user, credentials.app_password)]
 
     def node_resources(host: Host) -> list[Placed]:
-        before = [SavedOriginalConfiguration(context), *patroni_file_resources(context, host)]
+        before = [NoOtherPatroniFiles(context), *patroni_file_resources(context, host)]
         return [*(Placed(host.name, each) for each in before), *patroni_container_resources(context, host)]
 
     return (

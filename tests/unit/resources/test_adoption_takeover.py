@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Sequence
+from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from tests.fakes.certificates import placeholders
@@ -13,19 +14,24 @@ from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context, knowing, runtime
 
+from kbpg.capabilities.registry import CAPABILITIES
+from kbpg.cli.applying.install import _all_steps
 from kbpg.common.errors import HostError, Refused
 from kbpg.engine.compare import compare
 from kbpg.engine.model import CLUSTER, Impact, Placed, Status
+from kbpg.engine.options import Options
 from kbpg.engine.transport.host import Output
 from kbpg.inventory.load import load
 from kbpg.services.data_directory import DataFact, DataState
-from kbpg.services.docker import LABEL_SPEC, ContainersFact
+from kbpg.services.docker import LABEL_SPEC, main_containers
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.patroni import ConfigFact, NodeFact, NodeStatus
-from kbpg.steps import s02_patroni
+from kbpg.steps import s01_prepare, s02_patroni
+from kbpg.steps.resources import image_rollout
 from kbpg.steps.resources.adoption import (
     AdoptedClusterRecord,
     AdoptionDone,
+    NoOtherPatroniFiles,
     SavedOriginalConfiguration,
     SwitchoverPrerequisites,
 )
@@ -122,7 +128,7 @@ def test_stage_order_is_roles_then_records_then_nodes() -> None:
     assert isinstance(nodes.rollout, ImageCheckedRollout)
     mine = [item.resource for item in nodes.items if item.place == "db-slave-01"]
     assert [type(resource).__name__ for resource in mine] == [
-        "SavedOriginalConfiguration",
+        "NoOtherPatroniFiles",
         *["CertificateFile"] * 3,
         *["File"] * 3,
         "NodeContainer",
@@ -139,55 +145,96 @@ def test_stage_order_is_roles_then_records_then_nodes() -> None:
 
 # --- what is kept ------------------------------------------------------------------------------------------
 
-CONTAINERS = ContainersFact(("patroni",))
 KEPT, FILES = ListingFact("/opt/keybuzz/kbpg/before-adoption"), ListingFact("/opt/keybuzz/patroni")
+ORIGINAL = {"Config": {"Labels": None}}
+MANAGED = {"Config": {"Labels": {LABEL_SPEC: "0123"}}}
+SERVICES = [("db-2", "patroni"), ("px-1", "haproxy"), ("px-1", "pgbouncer")]
 
 
-def kept(labels: dict[str, str], there: set[str], files: set[str]) -> list[str]:
-    resource = SavedOriginalConfiguration(CONTEXT)
-    container = {"patroni": {"Config": {"Labels": labels}}}
-    known = {CONTAINERS.key: container, KEPT.key: frozenset(there), FILES.key: frozenset(files)}
-    found = compare(Placed("db-2", resource), knowing({"db-2": known}, "db-2")).change
-    return found.diff_lines() if found else []
+def service_facts(host, name, container=ORIGINAL, saved=(), files=("own.yml",)):
+    return {
+        host: {
+            main_containers(CONTEXT.inventory, host).key: {name: container} if container else {},
+            KEPT.key: frozenset(saved),
+            ListingFact(f"/opt/keybuzz/{name}").key: frozenset(files),
+        }
+    }
 
 
-def test_original_configuration_is_saved_until_the_copy_is_complete() -> None:
-    own = {LABEL_SPEC: "0123"}
-    assert kept({}, {"patroni.json"}, {"patroni.yml", "secrets.yml", "notes.txt"}) == []
-    assert kept(own, set(), {"patroni.yml", "old.yml"}) == []
-    assert len(kept({}, set(), {"patroni.yml"})) == 1
-    assert len(kept({}, {"patroni"}, {"patroni.yml"})) == 1  # the copy was interrupted
-    (line,) = kept({}, {"patroni.json"}, {"patroni.yml", "db1.yaml", "old.yml"})
-    assert "db1.yaml, old.yml" in line
+@pytest.mark.parametrize(("host", "name"), SERVICES)
+def test_original_configuration_is_saved_until_the_copy_is_complete(host, name):
+    def status(**state):
+        placed = Placed(host, SavedOriginalConfiguration(CONTEXT, host, name))
+        return compare(placed, knowing(service_facts(host, name, **state), host)).status
+
+    assert status(saved={f"{name}.json"}) is Status.OK
+    assert status(container=MANAGED) is Status.OK
+    assert status(container=None) is Status.OK
+    assert status() is not Status.OK
+    assert status(saved={name, "other.json"}) is not Status.OK  # the copy was interrupted
 
 
-def test_interrupted_copy_is_repeated_before_files_are_removed() -> None:
-    host, cut = with_docker(FakeHost("db-2"), "/opt/keybuzz/kbpg"), [True]
-
-    def copy(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
-        return Output(137, "", "") if cut else Output(0, "")
-
-    host.programs |= {"cp": copy, "docker": lambda host, argv, stdin: Output(0, "[]")}
-
-    def fix(there: set[str]) -> list[str]:
-        resource, container = (
-            SavedOriginalConfiguration(CONTEXT),
-            {"Config": {"Labels": {}}},
-        )
-        known = {CONTAINERS.key: {"patroni": container}, KEPT.key: there, FILES.key: {"db1.yml"}}
-        place = runtime("db-2", {"db-2": host}, {"db-2": known})
-        change = compare(Placed("db-2", resource), place.facts).change
-        assert change is not None
-        host.journal.clear()
-        resource.fix(place, change)
-        return [argv[0] for argv in host.journal]
+@pytest.mark.parametrize(("place", "name"), SERVICES)
+def test_the_copy_is_private_and_counts_only_when_it_is_complete(place, name):
+    host = with_docker(FakeHost(place), "/opt/keybuzz/kbpg")
+    host.programs |= {"cp": lambda *_: Output(137, ""), "docker": lambda *_: Output(0, "[]")}
+    resource = SavedOriginalConfiguration(CONTEXT, place, name)
+    at = runtime(place, {place: host}, service_facts(place, name))
+    change = compare(Placed(place, resource), at.facts).change
+    definition = f"{KEPT.path}/{name}.json"
 
     with pytest.raises(HostError):
-        fix(set())
-    assert not any(argv[0] == "rm" for argv in host.journal)
-    cut.clear()
-    assert fix({"patroni"}) == ["install", "docker", "cp", "write", "rm"]
-    assert fix({"patroni", "patroni.json"}) == ["rm"]
+        resource.fix(at, change)
+    assert definition not in host.files
+
+    host.programs["cp"] = lambda *_: Output(0, "")
+    host.journal.clear()
+    resource.fix(at, change)
+    commands = [" ".join(argv) for argv in host.journal]
+    assert commands[0] == f"install -d -m 0700 {KEPT.path}"
+    assert f"cp -a -H /opt/keybuzz/{name} {KEPT.path}/" in commands
+    assert host.files[definition].mode == 0o600
+
+
+def test_only_an_original_nodes_other_yaml_files_are_removed():
+    files = {"patroni.yml", "secrets.yml", "notes.txt", "db1.yaml", "old.yml"}
+    placed = Placed("db-2", NoOtherPatroniFiles(CONTEXT))
+    managed = knowing(service_facts("db-2", "patroni", MANAGED, files=files), "db-2")
+    assert compare(placed, managed).status is Status.OK
+
+    host = FakeHost("db-2")
+    at = runtime("db-2", {"db-2": host}, service_facts("db-2", "patroni", files=files))
+    placed.resource.fix(at, compare(placed, at.facts).change)
+    assert [" ".join(argv) for argv in host.journal] == [f"rm -f {FILES.path}/db1.yaml {FILES.path}/old.yml"]
+
+
+def test_only_docker_and_the_image_precede_its_check_and_the_copies():
+    stages = [stage for stage in s01_prepare.stages(CONTEXT, adopting=True) if not stage.requirement]
+    docker, image, copies = stages[:3]
+    assert docker.title == "docker"
+    assert [item.resource.hosts for item in image.items] == [("db-1",)]
+    assert {(item.place, item.resource.id) for item in copies.items} >= {
+        (host, f"adoption:saved {name}") for host, name in SERVICES
+    }
+    assert not {image.title, copies.title} & {stage.title for stage in s01_prepare.stages(CONTEXT)}
+
+
+@pytest.mark.parametrize("allowed", [False, True])
+def test_other_collations_stop_the_adoption_before_the_first_copy(monkeypatch, allowed):
+    check = Mock(side_effect=Refused("the new image changes collations"))
+    monkeypatch.setattr(image_rollout, "require_same_collations", check)
+    monkeypatch.setattr(image_rollout, "require_extensions_in_image", Mock())
+    monkeypatch.setattr(image_rollout, "find_primary", lambda _: "db-2")
+    known = service_facts("db-2", "patroni")
+    known["db-2"][ConfigFact(8008).key] = {}
+    steps = _all_steps(Options(capabilities=CAPABILITIES), adopting=True, allow_collation_change=allowed)
+    [rollout] = [stage.rollout for stage in steps[1].stages(CONTEXT) if stage.rollout]
+
+    impacts = dict.fromkeys(["px-1", "db-2", "db-1"], Impact.NONE)
+    assert rollout.plan_batches(impacts, knowing(known, CLUSTER))[0] == ["db-1"]
+    rollout.before_change(runtime("px-1", {}, known), Impact.NONE)  # it has no image
+    with nullcontext() if allowed else pytest.raises(Refused, match="changes collations"):
+        rollout.before_change(runtime("db-1", {"db-1": None}, known), Impact.NONE)
 
 
 def test_missing_directory_is_listed_as_empty() -> None:

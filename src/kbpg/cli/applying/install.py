@@ -113,7 +113,9 @@ def _all_steps(options: Options, *, adopting: bool, allow_collation_change: bool
     from kbpg.steps import s01_prepare, s02_patroni, s04_pgbouncer  # otherwise loaded while connecting
 
     stages = {
-        catalogue.PREPARE: partial(s01_prepare.stages, adopting=adopting),
+        catalogue.PREPARE: partial(
+            s01_prepare.stages, adopting=adopting, allow_collation_change=allow_collation_change
+        ),
         catalogue.PATRONI: partial(
             s02_patroni.stages, adopting=adopting, allow_collation_change=allow_collation_change
         ),

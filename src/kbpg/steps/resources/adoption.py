@@ -17,8 +17,16 @@ from kbpg.engine.model import ABSENT, Change, Resource, Runtime, Want
 from kbpg.inventory.document import is_patroni_4_or_newer
 from kbpg.inventory.services import UNPATCHED_MIN_TTL
 from kbpg.services.data_directory import DataFact
-from kbpg.services.docker import DB_CONTAINERS, LABEL_SPEC
-from kbpg.services.layout import CONTAINER_UID, OWNER, PATRONI, REPLICATION_USER, host_paths
+from kbpg.services.docker import DB_CONTAINERS, LABEL_SPEC, main_containers
+from kbpg.services.layout import (
+    CONTAINER_UID,
+    HAPROXY,
+    OWNER,
+    PATRONI,
+    PGBOUNCER,
+    REPLICATION_USER,
+    host_paths,
+)
 from kbpg.services.patroni import (
     ConfigFact,
     NodeFact,
@@ -353,57 +361,78 @@ class AdoptionDone(HostClaim):
         self._write_record(runtime, str(self._read_record(runtime.facts)["system_identifier"]))
 
 
-class SavedOriginalConfiguration(Resource):
-    """Saves the original container's configuration, and leaves only kbpg's files in Patroni's directory.
+def _has_original_container(containers: Mapping[str, Any], name: str) -> bool:
+    found = containers.get(name)
+    return found is not None and LABEL_SPEC not in (found["Config"].get("Labels") or {})
 
-    The output of `docker inspect` and a copy of the directory go to `kbpg/before-adoption`, so that the old container
-    can be recreated.
+
+class SavedOriginalConfiguration(Resource):
+    """Saves the output of `docker inspect` and the service's directory, so that its container can be recreated.
+
+    Both may contain passwords, so only root can enter `kbpg/before-adoption`.
     """
 
-    id = "adoption:kept aside"
-
-    def __init__(self, context: Context) -> None:
-        self._kept = f"{host_paths(context).state_dir}/before-adoption"
-        self._directory = host_paths(context).patroni_dir
-        self._last = f"{PATRONI}.json"  # written last: if it is missing, the copy may be incomplete
-        self._there = ListingFact(self._kept)
-        self._files = ListingFact(self._directory)
-        self.facts = (DB_CONTAINERS, self._there, self._files)
-
-    def _is_missing_or_managed(self, facts: Facts) -> bool:
-        found = facts.get(DB_CONTAINERS).get(PATRONI)
-        return found is None or LABEL_SPEC in (found["Config"].get("Labels") or {})
+    def __init__(self, context: Context, host: str, container: str) -> None:
+        paths = host_paths(context)
+        directories = {PATRONI: paths.patroni_dir, HAPROXY: paths.haproxy_dir, PGBOUNCER: paths.pgbouncer_dir}
+        self.id = f"adoption:saved {container}"
+        self._container = container
+        self._last = f"{container}.json"  # written last: if it is missing, the copy may be incomplete
+        self._containers = main_containers(context.inventory, host)
+        self._saved = ListingFact(f"{paths.state_dir}/before-adoption")
+        self._files = ListingFact(directories[container])
+        self.facts = (self._containers, self._saved, self._files)
 
     def want(self, facts: Facts) -> Want:
-        return {"saved": True, "other files": "none"}
+        return {"saved": True}
 
     def have(self, facts: Facts) -> Want:
-        if self._is_missing_or_managed(facts):
+        if not _has_original_container(facts.get(self._containers), self._container):
             return self.want(facts)
-        others = ", ".join(self._other_files(facts))
-        return {"saved": self._last in facts.get(self._there), "other files": others or "none"}
-
-    def _other_files(self, facts: Facts) -> list[str]:
-        return sorted(n for n in facts.get(self._files) - KBPG_CONFIG_FILES if n.endswith((".yml", ".yaml")))
+        return {"saved": self._last in facts.get(self._saved)}
 
     def plan_warnings(self, runtime: Runtime) -> list[str]:
+        if self._container != PGBOUNCER:
+            return []
         return [
             "warning: an existing PgBouncer cannot be paused; its clients may wait or get errors "
             f"for up to {ADOPTION_DOWNTIME:g} s after each switchover"
         ]
 
     def fix(self, runtime: Runtime, change: Change) -> None:
-        """Save the configuration, then remove the other files. After a `HostError` nothing has been removed."""
         host = runtime.host
-        if "saved" in change.changed_keys():
-            host.run(["install", "-d", "-m", "0700", self._kept])
-            shown = host.run(["docker", "inspect", PATRONI]).stdout
-            if runtime.facts.get(self._files):
-                host.run(["cp", "-a", self._directory, f"{self._kept}/"])
-            host.write(f"{self._kept}/{self._last}", shown.encode(), owner="0:0", mode=0o600)
-            runtime.report(f"saved the original configuration of {PATRONI} in {self._kept}")
-        if others := self._other_files(runtime.facts):
-            host.run(["rm", "-f", *(f"{self._directory}/{name}" for name in others)])
+        target = self._saved.path
+        host.run(["install", "-d", "-m", "0700", target])
+        definition = host.run(["docker", "inspect", self._container]).stdout
+        if runtime.facts.get(self._files):
+            host.run(["cp", "-a", "-H", self._files.path, f"{target}/"])
+        host.write(f"{target}/{self._last}", definition.encode(), owner="0:0", mode=0o600)
+        runtime.report(f"saved the original configuration of {self._container} in {target}")
+
+
+class NoOtherPatroniFiles(Resource):
+    """Leaves only kbpg's YAML files in Patroni's directory. It must follow `SavedOriginalConfiguration`."""
+
+    id = "adoption:other files"
+
+    def __init__(self, context: Context) -> None:
+        self._files = ListingFact(host_paths(context).patroni_dir)
+        self.facts = (DB_CONTAINERS, self._files)
+
+    def want(self, facts: Facts) -> Want:
+        return {"other files": "none"}
+
+    def have(self, facts: Facts) -> Want:
+        if not _has_original_container(facts.get(DB_CONTAINERS), PATRONI):
+            return self.want(facts)
+        return {"other files": ", ".join(self._other_files(facts)) or "none"}
+
+    def _other_files(self, facts: Facts) -> list[str]:
+        return sorted(n for n in facts.get(self._files) - KBPG_CONFIG_FILES if n.endswith((".yml", ".yaml")))
+
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        paths = [f"{self._files.path}/{name}" for name in self._other_files(runtime.facts)]
+        runtime.host.run(["rm", "-f", *paths])
 
 
 class SwitchoverPrerequisites(Resource):

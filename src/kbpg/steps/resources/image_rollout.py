@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from kbpg.cluster.node_progress import poll_while_advancing
@@ -12,7 +12,7 @@ from kbpg.cluster.startup import require_startable
 from kbpg.common.errors import Refused
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.engine.model import Change, Impact, Runtime, Want
+from kbpg.engine.model import Change, Impact, ParallelRollout, Runtime, Want
 from kbpg.services.docker import DB_CONTAINERS, LABEL_INPUTS
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import ConfigFact
@@ -91,6 +91,21 @@ class ImageCheckedRollout(OneNodeAtATime):
                     f"could not check whether the new image changes collations or extensions: {error.reason}",
                     hint=f"kbpg diagnose; or skip the check: {ALLOW_COMMAND}",
                 ) from error
+
+
+class ImageCheckedFirst(ParallelRollout):
+    """Runs the image check of `rollout` on `host`, which has the image, before any place is changed."""
+
+    def __init__(self, rollout: ImageCheckedRollout, host: str) -> None:
+        self._rollout = rollout
+        self._host = host
+
+    def plan_batches(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
+        return [[place] for place in sorted(impacts, key=lambda place: place != self._host)]
+
+    def before_change(self, runtime: Runtime, impact: Impact) -> None:
+        if runtime.place == self._host:
+            self._rollout.check_image(runtime)
 
 
 class NoObsoleteLibraries(DynamicConfig):
