@@ -29,7 +29,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 class ProcessGuard:
-    """Fails a test afterwards, because the code under test could catch an exception."""
+    """Refuses the process, and also fails the test afterwards, because the code under test could catch an exception."""
 
     def __init__(self) -> None:
         self._is_watching = False
@@ -59,6 +59,7 @@ class ProcessGuard:
         if program == "git":  # most commands try git, and work without it
             raise FileNotFoundError(errno.ENOENT, f"git is hidden; to use it, {HINT}")
         self._programs.add(program)
+        raise PermissionError(errno.EPERM, f"cannot start {program}: {HINT}")
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item: pytest.Item) -> None:
