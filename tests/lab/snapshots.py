@@ -30,6 +30,7 @@ def without_optional_services(settings):
     """A layout adds those that its tests need."""
     for section in ("backup", "monitoring", "query_history"):
         del settings[section]
+    settings.pop("pgbouncer", None)  # some tests use the superuser's pool
 
 
 def with_backups(lab):

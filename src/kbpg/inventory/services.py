@@ -716,7 +716,9 @@ class Pgbouncer(Section):
         description="seconds that clients are paused at most while open transactions finish before a planned "
         "restart; up to a quarter of `query_wait_timeout` (null: 15, or that quarter if it is less)",
     )
-    superuser_access: bool = Field(True, description="whether the superuser may connect through PgBouncer")
+    superuser_access: bool = Field(
+        True, description="whether the superuser may connect through PgBouncer; kbpg init writes false"
+    )
     isolation: Isolation = Field(
         "idle",
         description="when the session state (settings, locks, temporary tables) of a server connection is reset: "

@@ -183,6 +183,7 @@ def render_inventory(answers: Answers) -> str:
     text = set_value(text, ("consensus",), answers.consensus.value)
     text = set_value(text, ("build", "patch_patroni"), "auto")
     text = set_value(text, ("prepare", "firewall"), "managed")
+    text = set_value(text, ("pgbouncer", "superuser_access"), "false")
     for place, setting in answers.implied_settings.items():
         text = set_value(text, place, str(setting))
     for key, hosts in (("db", answers.db), ("proxies", answers.proxies)):

@@ -43,7 +43,9 @@ print(len(files))
 @pytest.fixture(scope="module")
 def cluster(lab: Lab) -> Lab:
     """Bare hosts and an inventory with backups and monitoring, which the steps may edit."""
-    return snapshots.empty_hosts(lab.directory, "monitored")
+    cluster = snapshots.empty_hosts(lab.directory, "monitored")
+    cluster.set("pgbouncer", superuser_access=False)  # as `kbpg init` writes
+    return cluster
 
 
 def kbpg(lab: Lab, *args: str, code: int = 0) -> Any:

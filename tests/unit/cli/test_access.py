@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from kbpg.__main__ import run_command_line
+from kbpg.inventory.edit import set_value
 
 RULES = """
 databases: [{name: shop}]
@@ -35,6 +36,17 @@ def test_explain_names_the_rule_and_exits_with_the_verdict(capsys):
 def test_uri_chooses_a_port_and_database_that_admit_the_role(capsys):
     assert run_command_line(["uri", "--role", "ann"]) == 0
     assert ":5432/shop?" in capsys.readouterr().out
+
+
+def test_uri_of_the_superuser_avoids_a_pgbouncer_that_rejects_it(capsys):
+    assert run_command_line(["uri", "--role", "kb_admin"]) == 0
+    assert ":6432/" in capsys.readouterr().out
+    inventory = Path("inventory.yaml")
+    inventory.write_text(set_value(inventory.read_text(), ("pgbouncer", "superuser_access"), "false"))
+    assert run_command_line(["uri", "--role", "kb_admin"]) == 0
+    assert ":5432/" in capsys.readouterr().out
+    assert run_command_line(["uri", "--role", "kb_admin", "--pooled"]) == 2
+    assert "pgbouncer.superuser_access" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

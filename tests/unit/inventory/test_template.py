@@ -118,10 +118,11 @@ def test_only_the_answers_differ_from_the_shipped_inventory() -> None:
     after = render_inventory(Answers("shop", NAMED, PROXIES, "ops", "db.example.org")).splitlines()
     added = [line[2:] for line in difflib.ndiff(before, after) if line.startswith("+ ")]
     removed = [line[2:] for line in difflib.ndiff(before, after) if line.startswith("- ")]
-    assert added[:7] == [
+    assert added[:8] == [
         "  name: shop",
         "  load_balancer: db.example.org",
         "consensus: etcd",
+        "  superuser_access: false",
         "      host: px1",
         "  user: ops",
         "  patch_patroni: auto",

@@ -38,6 +38,7 @@ def test_inventory_has_five_hosts_and_settings_for_a_shared_machine() -> None:
         "consensus": "etcd",
         "failover": "fast",
         "haproxy": {"balance": "source"},
+        "pgbouncer": {"superuser_access": False},
         "backup": {"repositories": [{"type": "host"}]},
         "monitoring": {},
         "query_history": {},

@@ -93,9 +93,15 @@ def uri(
     name = role or credentials.app_user
     access = access_of(inventory, name)
     database = database or default_database(inventory, name)
-    if access.method == "ldap" and kind is UriKind.POOLED and not pooled:
+    is_barred_superuser = name == credentials.superuser and not inventory.pgbouncer.superuser_access
+    allows_pooled = access.method != "ldap" and not is_barred_superuser
+    if kind is UriKind.POOLED and not pooled and not allows_pooled:
         kind = UriKind.DIRECT
-    is_open = access.method != "ldap" if kind.is_pooled else access.allows_unpooled
+    if kind.is_pooled and is_barred_superuser:
+        raise UsageError(
+            f"pgbouncer.superuser_access is false, so PgBouncer rejects {name}", hint="omit --pooled"
+        )
+    is_open = allows_pooled if kind.is_pooled else access.allows_unpooled
     if not is_open or database not in (access.databases or [database]):
         raise UsageError(
             f"the access rule of {name} rejects a {kind.value} connection to {database}",
