@@ -58,7 +58,8 @@ class NestedHost:
         self.guest.sh(f"docker network create --internal --subnet {self.subnet} {NETWORK}")
         poll = f"until {self._command(lab.READY_CHECK_SCRIPT)} 2> /dev/null; do sleep 0.2; done"
         script = f"for each in 1 2; do {poll} & done; docker {shlex.join(run)} > /dev/null && wait"
-        self.key = self.guest.sh(script, timeout=600).splitlines()[0]
+        # A `docker exec` that loses the race prints its error on the standard output
+        self.key = self.guest.sh(script, timeout=600).splitlines()[-1]
 
     def sh(self, script):
         return self.guest.sh(self._command(script))
