@@ -11,14 +11,20 @@ from kbpg.common.errors import CommandFailed, CommandTimeout, KbpgError, Refused
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Writer
-from kbpg.services.docker import inspect_images
+from kbpg.services.docker import find_stand_ins, inspect_images
 from kbpg.services.image_packages import package_versions, software_checksum
 from kbpg.services.registry import rate_limit_hint
 from kbpg.steps import all_steps
 from kbpg.steps.images import with_build_revision
 from kbpg.steps.resources import image
 from kbpg.steps.resources.image import Images
-from kbpg.steps.resources.image_build import BUILD_TIMEOUT, BuildFailed, ImageSpec, find_stand_ins, with_tag
+from kbpg.steps.resources.image_build import (
+    BUILD_TIMEOUT,
+    BuildFailed,
+    ImageSpec,
+    require_suitable_bases,
+    with_tag,
+)
 
 MAX_REASON = 300
 """Characters."""
@@ -129,7 +135,7 @@ def build_revision(runtime: Runtime, revision: str, *, pull: bool) -> Builds:
     builds = Builds()
     new = cluster_images(with_revision(context, revision))
     for spec, _ in new.values():
-        find_stand_ins(builder, spec)  # before any tag is moved
+        require_suitable_bases(builder, spec)  # before any tag is moved
     saved = _save_previous_images(builder, [spec for spec, hosts in new.values() if builder.name in hosts])
     try:
         for name, (spec, _) in new.items():
@@ -172,14 +178,10 @@ def _has_same_software(host: Writer, builder: Writer, built: ImageSpec) -> bool:
     An image that was built on a stand-in is replaced by one that was not, whatever its software.
     """
     tag = built.previous_tag if host is builder else built.name
-    if _is_stand_in(host, tag) and not _is_stand_in(builder, built.name):
+    if find_stand_ins(host, [tag]) and not find_stand_ins(builder, [built.name]):
         return False
     running = software_checksum(host, tag)
     return running is not None and running == software_checksum(builder, built.name)
-
-
-def _is_stand_in(host: Writer, tag: str) -> bool:
-    return any(found.is_stand_in for found in inspect_images(host, [tag]).values())
 
 
 def _remove_unused_build(builder: Writer, built: ImageSpec) -> None:
@@ -203,7 +205,7 @@ def record_builds(records: Records, context: Context, revision: str, builds: Bui
 def _pull_base_images(runtime: Runtime, builder: Writer) -> None:
     bases = runtime.context.inventory.images
     for base in (bases.debian, bases.python, bases.pgvector):
-        if runtime.context.inventory.is_lab and _is_stand_in(builder, base):
+        if runtime.context.inventory.is_lab and find_stand_ins(builder, [base]):
             continue  # no registry has it
         runtime.report(f"pulling {base} on {builder.name}")
         try:

@@ -246,3 +246,9 @@ def inspect_images(host: Reader, names: Iterable[str]) -> Mapping[str, Image]:
         return fact.parse(host.read([fact])[fact.key])
     except (NotKnown, *UNEXPECTED_RESPONSE):
         return {}
+
+
+def find_stand_ins(host: Reader, names: Sequence[str]) -> list[str]:
+    """Return those of the images that are a lab's stand-ins, or were built on one. Raises `HostError`."""
+    found = inspect_images(host, names) if names else {}
+    return [name for name, image in found.items() if image.is_stand_in]

@@ -391,7 +391,7 @@ def test_a_stand_in_is_replaced_by_the_public_image_except_in_a_lab(cluster, mon
     monkeypatch.setattr(Inventory, "is_lab", is_lab)
     runtime = cluster.open()
     debian = runtime.context.inventory.images.debian
-    monkeypatch.setattr(images, "_is_stand_in", lambda _, name: name == debian)
+    monkeypatch.setattr(images, "find_stand_ins", lambda _, names: {debian} & set(names))
     builder = Mock()
     images._pull_base_images(runtime, builder)
     pulled = [call.args[0][-1] for call in builder.run.call_args_list]

@@ -18,15 +18,15 @@ from kbpg.engine.journal import tee
 from kbpg.engine.model import Change, Resource, Runtime, Want
 from kbpg.engine.transport.host import Writer
 from kbpg.services.build_access import unreachable_sources
-from kbpg.services.docker import Image, ImagesFact, inspect_images
+from kbpg.services.docker import Image, ImagesFact, find_stand_ins, inspect_images
 from kbpg.services.machine import SystemFact, cpu_architecture
 from kbpg.services.registry import rate_limit_hint
 from kbpg.steps.resources.image_build import (
     NEEDS_INTERNET_HINT,
     ImageSpec,
     build_image,
-    find_stand_ins,
     pgbackrest_in_image,
+    require_suitable_bases,
     unavailable_packages,
 )
 
@@ -105,7 +105,7 @@ class Images(Resource):
             if builder is None:
                 return []
             for spec in self.specs:
-                find_stand_ins(builder, spec)
+                require_suitable_bases(builder, spec)
             if not (specs and _may_check_packages(runtime, builder)):
                 return []
             return [
@@ -190,8 +190,7 @@ def _matching_tag(host: Writer, spec: ImageSpec, architecture: str) -> str | Non
 
 def is_from_a_lab(controller: Writer, spec: ImageSpec, tag: str) -> bool:
     """Return whether an image is unfit for this cluster, because a lab has built it on a stand-in."""
-    image = inspect_images(controller, [tag]).get(tag)
-    return image is not None and image.is_stand_in and not spec.allows_stand_ins
+    return not spec.allows_stand_ins and bool(find_stand_ins(controller, [tag]))
 
 
 def reuse_existing_images(host: Writer, specs: Sequence[ImageSpec], architecture: str) -> bool:

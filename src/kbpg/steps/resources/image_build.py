@@ -15,7 +15,7 @@ from kbpg.engine.transport.host import Writer
 from kbpg.inventory.pgbackrest import PACKAGE, upstream_version
 from kbpg.services.build_access import export_command
 from kbpg.services.cpu_shares import BACKGROUND_CPU_SHARES
-from kbpg.services.docker import LABEL_INPUTS, LABEL_STAND_IN, Image, inspect_images
+from kbpg.services.docker import LABEL_INPUTS, LABEL_STAND_IN, Image, find_stand_ins
 from kbpg.services.image_packages import package_versions
 from kbpg.services.pgbackrest_version import VersionChoice, installed_versions, version_facts
 from kbpg.services.registry import rate_limit_hint
@@ -132,23 +132,20 @@ def pgbackrest_in_image(host: Writer, name: str) -> str:
     return upstream_version(package_versions(host, name).get(PACKAGE, "")) or ""
 
 
-def find_stand_ins(host: Writer, spec: ImageSpec) -> list[str]:
-    """Return the base images that are a lab's stand-ins on this host. Raises `Refused` outside a lab."""
-    if not spec.bases:
-        return []
-    names = [name for name, image in inspect_images(host, spec.bases).items() if image.is_stand_in]
-    if names and not spec.allows_stand_ins:
+def require_suitable_bases(host: Writer, spec: ImageSpec) -> None:
+    """Raise `Refused` if a build outside a lab would start from a stand-in."""
+    if not spec.allows_stand_ins and (names := find_stand_ins(host, spec.bases)):
         raise Refused(
             f"cannot build on the stand-ins that a lab has left on {host.name}: {', '.join(names)}",
             hint=f"they are for tests only; on {host.name}, run `docker rmi {' '.join(names)}`, so that the build "
             "pulls the public images. If build.images names a stand-in, remove that key",
         )
-    return names
 
 
 def build_image(host: Writer, spec: ImageSpec, report: Callable[[str], None]) -> list[str]:
     """Return apt's messages about package updates that it could not fetch. Raises `KbpgError`."""
-    if find_stand_ins(host, spec):  # an image inherits only the labels of its last stage's base
+    require_suitable_bases(host, spec)
+    if find_stand_ins(host, spec.bases):  # an image inherits only the labels of its last stage's base
         spec = replace(spec, options=(*spec.options, "--label", f"{LABEL_STAND_IN}=1"))
     report(f"building {spec.name} on {host.name}")
     try:
