@@ -272,9 +272,12 @@ class WriteCanary:
         for proxy in self._proxies:
             for port, pooled in ((ports.pgbouncer, True), (ports.primary, False)):
                 superuser = context.make_login(user, "superuser_password", "postgres", port)
-                rejected = not pooled and application_needs_pooler(context.inventory)  # perhaps by this run
-                rejected = rejected or is_verifier(context.credentials.app_password)
-                logins = [superuser] if rejected else [context.application_login(port), superuser]
+                if is_verifier(context.credentials.app_password):
+                    logins = [context.pooled_login() if pooled else superuser]
+                elif not pooled and application_needs_pooler(context.inventory):  # perhaps from this run on
+                    logins = [superuser]
+                else:
+                    logins = [context.application_login(port), superuser]
                 found.append([Route(proxy, each, pooled) for each in logins])
         return found
 

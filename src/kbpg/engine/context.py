@@ -6,11 +6,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import TYPE_CHECKING
 
+from kbpg.credentials.scram import is_verifier
 from kbpg.engine.capability import Capabilities
 from kbpg.engine.transport.host import format_ssh_command
 from kbpg.engine.transport.sql import Login
 from kbpg.engine.transport.trust import TlsState
 from kbpg.inventory.topology import Topology
+from kbpg.inventory.types import POOLER_ROLE
 from kbpg.on_host.own_sessions import (
     own_settings,
 )
@@ -125,6 +127,18 @@ class Context:
         return self.make_login(
             self.credentials.app_user, "app_password", self.inventory.cluster.database, port
         )
+
+    def pooled_login(self) -> Login:
+        """Return kbpg's login through PgBouncer, which is the application's if its password is known.
+
+        The others stay out of the application's database, whose search_path they could not override there.
+        """
+        port = self.inventory.ports.pgbouncer
+        if not is_verifier(self.credentials.app_password):
+            return self.application_login(port)
+        if self.inventory.pgbouncer.superuser_access:
+            return self.make_login(self.credentials.superuser, "superuser_password", "postgres", port)
+        return self.make_login(POOLER_ROLE, "pgbouncer_password", "postgres", port)
 
     def ssh_command(self, name: str, command: str) -> str:
         """Return the command line with which the user runs `command` as root on a host."""

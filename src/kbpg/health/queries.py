@@ -51,7 +51,6 @@ from kbpg.services.machine import ClockFact, HardwareFact, SystemFact
 from kbpg.services.path_mtu import PathMtuFact
 from kbpg.services.patroni import ConfigFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact
-from kbpg.services.pooled_login import pooled_login
 from kbpg.services.prepared_transactions import PREPARED_QUERY
 from kbpg.services.session_defaults import SESSION_DEFAULTS_QUERY
 from kbpg.services.sessions import SESSIONS_QUERY
@@ -347,7 +346,7 @@ class SqlQueries:
         self._context = context
         ports = context.inventory.ports
         superuser = context.superuser_login()
-        app = pooled_login(context)
+        app = context.pooled_login()
         self.versions = versions_fact(context)
         self.on_db_hosts = [self.versions]
         self.on_proxies = list[RowsFact]()

@@ -368,6 +368,7 @@ def read_only_database_name(database: str) -> str:
     return database + READ_SUFFIX
 
 
+POOLER_ROLE = "pgbouncer_auth"
 METRICS_ROLE = "kbpg_metrics"
 """The role that the exporters log in as, in PostgreSQL and on PgBouncer's admin console."""
 
@@ -380,7 +381,7 @@ _HBA_KEYWORDS = dict.fromkeys(
 RESERVED_ROLES = {
     "replicator": "kbpg's replication role",
     "rewind_user": "kbpg's pg_rewind role",
-    "pgbouncer_auth": "kbpg's role for PgBouncer's auth_query",
+    POOLER_ROLE: "kbpg's role for PgBouncer's auth_query",
     METRICS_ROLE: "kbpg's role for monitoring",
     STREAM_ROLE: "kbpg's role for receiving WAL",
     "pgbouncer": "PgBouncer's admin console user",

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from kbpg.inventory.pooler_processes import (
     MAX_PGBOUNCER_PROCESSES,
 )
+from kbpg.inventory.types import POOLER_ROLE
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -58,7 +59,7 @@ CONTAINER_DATA_PATH = "/var/lib/postgresql/data"
 
 REPLICATION_USER = "replicator"
 REWIND_USER = "rewind_user"
-POOLER_USER = "pgbouncer_auth"
+POOLER_USER = POOLER_ROLE
 USERLIST = "userlist.txt"
 """PgBouncer's auth file, in `Layout.pgbouncer_dir`."""
 

@@ -14,7 +14,6 @@ from kbpg.engine.transport.host import Output, Reader
 from kbpg.engine.transport.sql import Login
 from kbpg.services.connectivity import is_listening
 from kbpg.services.layout import KEEPALIVED
-from kbpg.services.pooled_login import pooled_login
 
 CONNECT_TIMEOUT = 1.5
 
@@ -112,7 +111,7 @@ class OtherHolderFact(ShellFact[Machine | None]):
 
 def _client_query(context: Context) -> ClientQueryFact:
     inventory = context.inventory
-    return ClientQueryFact(str(inventory.cluster.virtual_ip), pooled_login(context))
+    return ClientQueryFact(str(inventory.cluster.virtual_ip), context.pooled_login())
 
 
 def virtual_ip_queries(context: Context, host: str, *, login: bool = True) -> list[Fact[object]]:

@@ -21,7 +21,6 @@ from kbpg.services.alter_system import SAFE_SETTINGS
 from kbpg.services.consensus import consensus_store, member_status_fact
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
 from kbpg.services.patroni import ClusterFact, NodeFact
-from kbpg.services.pooled_login import pooled_login
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.steps.resources.probe import Probe
 from kbpg.steps.s03_haproxy import primary_route_probe
@@ -120,7 +119,7 @@ def _quorum_probe(context: Context, host: str) -> Probe:
 
 def _read_only_query_probe(context: Context, proxy: str) -> Probe:
     """The application can query its read-only database through this proxy's PgBouncer."""
-    login = pooled_login(context)
+    login = context.pooled_login()
     login = replace(login, database=read_only_database_name(login.database))
     fact = RowsFact(login, "reads", PING, pooled=True, live=True)
 

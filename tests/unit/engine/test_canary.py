@@ -336,3 +336,14 @@ def test_password_that_only_pgbouncer_accepts_is_not_monitored(cluster, monkeypa
     found.start()
     found.stop()
     assert {way.login.user for way in found.ways} == users
+
+
+def test_recovered_cluster_is_monitored_without_the_superusers_pool(cluster, monkeypatch):
+    """PgBouncer still admits the superuser until this run has reloaded it."""
+    for module in ("canary", "context"):
+        monkeypatch.setattr(f"kbpg.engine.{module}.is_verifier", lambda _: True)
+    found = WriteCanary(context("pgbouncer: {superuser_access: false}\n"), cluster.hosts)
+    found.start()
+    found.stop()
+    logins = {(way.login.user, way.login.port) for way in found.ways}
+    assert logins == {("pgbouncer_auth", 6432), ("kb_admin", 5432)}

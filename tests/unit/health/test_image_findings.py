@@ -16,7 +16,6 @@ from kbpg.health.finding import Severity
 from kbpg.health.queries import BuildTimeFact, PgbouncerPackageFact
 from kbpg.inventory.model import Inventory
 from kbpg.services.docker import ImagesFact
-from kbpg.services.pooled_login import pooled_login
 from kbpg.services.templates import templates_directory
 from kbpg.steps.images import PGBOUNCER_IMAGE, pgbouncer_image
 
@@ -176,6 +175,6 @@ def test_the_mitigation_leaves_kbpg_a_login_without_the_applications_password(
     monkeypatch, superuser_access, user
 ):
     context = Scenario(f"{INVENTORY}pgbouncer: {{superuser_access: {superuser_access}}}\n").context
-    monkeypatch.setattr("kbpg.services.pooled_login.is_verifier", lambda _: True)
-    login = pooled_login(context)
+    monkeypatch.setattr("kbpg.engine.context.is_verifier", lambda _: True)
+    login = context.pooled_login()
     assert (login.user, login.database) == (user, "postgres")
