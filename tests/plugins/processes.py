@@ -29,7 +29,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 class ProcessGuard:
-    """Refuses the process, and also fails the test afterwards, because the code under test could catch an exception."""
+    """Refuses the process, and fails the test afterwards too, because the code under test could catch the error."""
 
     def __init__(self) -> None:
         self._is_watching = False
