@@ -7,6 +7,7 @@ import subprocess
 
 import pytest
 import yaml
+from tests.lab.harness import Lab
 from tests.vm.guest import GUEST_PGVECTOR, GUEST_PGVECTOR_IMAGE, guest_without_lab, kbpg
 
 from kbpg.drills.lab import lab
@@ -111,6 +112,7 @@ def write_inventory(nested):
 def test_a_single_host_cluster_runs_with_its_limits(nested):
     write_inventory(nested)
     kbpg(nested.guest, "apply-all")
+    Lab.until(lambda: kbpg(nested.guest, "backup", "list")["backups"], 600, "the first backup", interval=20)
     assert kbpg(nested.guest, "status")["status"] == "healthy"
 
     containers = json.loads(nested.sh("docker inspect $(docker ps -q)"))
