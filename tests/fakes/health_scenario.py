@@ -63,6 +63,7 @@ from kbpg.health.queries import (
 )
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory import load
+from kbpg.inventory.types import POOLER_ROLE
 from kbpg.on_host.backup.verdict import BACKUPS, LAST_SEGMENT, Verdict
 from kbpg.on_host.history.settings import RecorderStatus
 from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact
@@ -81,7 +82,7 @@ from kbpg.services.docker import (
 )
 from kbpg.services.files import AnyEntryFact, FileFact, FileState, content_digest
 from kbpg.services.haproxy import DirectUsageFact, Server
-from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
+from kbpg.services.layout import REPLICATION_USER, REWIND_USER
 from kbpg.services.machine import (
     ClockFact,
     ClockOffset,
@@ -186,7 +187,7 @@ _VERIFIERS = {
         ("kb_app", CREDENTIALS.app_password),
         (REPLICATION_USER, CREDENTIALS.replication_password),
         (REWIND_USER, CREDENTIALS.rewind_password),
-        (POOLER_USER, CREDENTIALS.pgbouncer_password),
+        (POOLER_ROLE, CREDENTIALS.pgbouncer_password),
     )
 }
 
@@ -622,7 +623,7 @@ class Scenario:
     def _function(self) -> tuple[Any, ...]:
         body = render("sql/pgbouncer_user_lookup.body.sql.j2", inventory=self.context.inventory)
         owner = self.context.inventory.cluster.superuser
-        return (body, True, "search_path=pg_catalog, pg_temp", owner, POOLER_USER, POOLER_USER)
+        return (body, True, "search_path=pg_catalog, pg_temp", owner, POOLER_ROLE, POOLER_ROLE)
 
     def _as_wanted(self, place: str, resource: Resource) -> None:
         """Give a place the state that a resource desires."""

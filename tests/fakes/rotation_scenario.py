@@ -37,12 +37,13 @@ from kbpg.engine.transport.host import Output
 from kbpg.engine.transport.settings import NullRecorder
 from kbpg.engine.transport.sql import Login
 from kbpg.inventory.load import load as load_inventory
+from kbpg.inventory.types import POOLER_ROLE
 from kbpg.operations import password_verification, raft_password
 from kbpg.services import pgbouncer, raft, templates
 from kbpg.services.client_sessions import SessionRow, SessionRowsFact
 from kbpg.services.data_directory import DataFact
 from kbpg.services.haproxy import HaproxyFact
-from kbpg.services.layout import POOLER_USER, host_paths
+from kbpg.services.layout import host_paths
 from kbpg.services.machine import DiskFact
 from kbpg.services.running_config import PatroniInUseFact, WrittenSecretsFact
 from kbpg.steps.images import patroni_image, proxy_images
@@ -140,7 +141,7 @@ class Scenario:
         """Return why a login is rejected, or an empty string if it succeeds."""
         if host in DATABASES or login.port == PRIMARY:
             return self._by_server(login.user, password)
-        if login.user == POOLER_USER:
+        if login.user == POOLER_ROLE:
             if password.reveal() != self.poolers[host]:
                 return "SASL authentication failed"
             return "" if login.database == CONSOLE else self._pooler_itself(host)
@@ -156,7 +157,7 @@ class Scenario:
 
     def _pooler_itself(self, host: str) -> str:
         """Return the error for a client whose password PgBouncer must look up with its auth_query."""
-        fits = scram.verifier_matches(self.roles.get(POOLER_USER), Secret(self.poolers[host]))
+        fits = scram.verifier_matches(self.roles.get(POOLER_ROLE), Secret(self.poolers[host]))
         return "" if fits else "server login failed"
 
     def client_login_error(self, host: str) -> str:
@@ -284,7 +285,7 @@ def load(scenario: Scenario, name: str) -> None:
     if name in PROXIES:
         lines = files[f"{base}/pgbouncer/userlist.txt"].content.decode().splitlines()
         listed = dict(line.replace('"', "").split(" ") for line in lines)
-        scenario.poolers[name] = listed.pop(POOLER_USER)
+        scenario.poolers[name] = listed.pop(POOLER_ROLE)
         scenario.logins[name] = listed
     else:
         secrets = _parsed(files[f"{base}/patroni/secrets.yml"].content)
@@ -417,7 +418,7 @@ def build(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Scenario:
         ("kb_app", made.app_password),
         ("replicator", made.replication_password),
         ("rewind_user", made.rewind_password),
-        (POOLER_USER, made.pgbouncer_password),
+        (POOLER_ROLE, made.pgbouncer_password),
         ("reporting", made.roles["reporting"]),
     ):
         scenario.roles[user] = scram.make_verifier(password)

@@ -26,13 +26,14 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Reader, Writer
 from kbpg.inventory.model import Inventory
+from kbpg.inventory.types import POOLER_ROLE
 from kbpg.operations.password_adoption import (
     SecretsInUse,
     compare_across_hosts,
     find_invalid_passwords,
     read_secrets_in_use,
 )
-from kbpg.services.layout import OWNER, PATRONI, POOLER_USER, REPLICATION_USER, REWIND_USER
+from kbpg.services.layout import OWNER, PATRONI, REPLICATION_USER, REWIND_USER
 
 APP_PASSWORD = "POSTGRES_APP_PASS"  # noqa: S105 (a name)
 _POOLER_PASSWORD_KEY = "PGBOUNCER_AUTH_PASS"  # noqa: S105
@@ -161,7 +162,7 @@ def service_roles(inventory: Inventory) -> dict[str, str]:
         "POSTGRES_SUPERPASS": inventory.cluster.superuser,
         "POSTGRES_REPLICATION_PASS": REPLICATION_USER,
         "POSTGRES_REWIND_PASS": REWIND_USER,
-        _POOLER_PASSWORD_KEY: POOLER_USER,
+        _POOLER_PASSWORD_KEY: POOLER_ROLE,
     }
 
 

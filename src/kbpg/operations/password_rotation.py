@@ -49,6 +49,7 @@ from kbpg.engine.compare import Report
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime, Status, Step
 from kbpg.engine.options import Options
+from kbpg.inventory.types import POOLER_ROLE
 from kbpg.operations.consensus import store_operations
 from kbpg.operations.password_verification import (
     log_in_to_pools,
@@ -56,7 +57,6 @@ from kbpg.operations.password_verification import (
     role_for_password_key,
     verify_passwords,
 )
-from kbpg.services.layout import POOLER_USER
 from kbpg.services.sql_facts import RolesFact
 from kbpg.steps import rotation as steps
 
@@ -190,7 +190,7 @@ def _switch_pgbouncer_password(sites: Sequence[RotatingSite]) -> None:
     If an interrupted rotation has already altered the role, pausing would only prolong the login failures.
     """
     source = sites[0].runtime
-    if _has_password(source, POOLER_USER, source.context.credentials.pgbouncer_password):
+    if _has_password(source, POOLER_ROLE, source.context.credentials.pgbouncer_password):
         for each in _in_replication_order(sites):
             each.run(steps.POOLER_PASSWORD_STEP)
         return

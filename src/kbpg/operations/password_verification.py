@@ -30,11 +30,11 @@ from kbpg.engine.transport.host import Reader
 from kbpg.engine.transport.sql import Login
 from kbpg.inventory.access_rules import default_database
 from kbpg.inventory.pooler_processes import pooler_processes
-from kbpg.inventory.types import READ_SUFFIX
+from kbpg.inventory.types import POOLER_ROLE, READ_SUFFIX
 from kbpg.operations.access import accepts_password_on_proxy
 from kbpg.services import pgbouncer
 from kbpg.services.consensus import consensus_store
-from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
+from kbpg.services.layout import REPLICATION_USER, REWIND_USER
 from kbpg.services.patroni import (
     REST_USER,
 )
@@ -217,8 +217,8 @@ def _endpoints_for_password(runtime: Runtime, name: str) -> Iterator[LoginEndpoi
             )
     elif name == "PGBOUNCER_AUTH_PASS":
         for proxy in context.proxy_names:
-            yield from _pooled_endpoints(runtime, name, proxy, POOLER_USER, "pgbouncer", _CONSOLE)
-            yield from _pooled_endpoints(runtime, name, proxy, POOLER_USER, "postgres")
+            yield from _pooled_endpoints(runtime, name, proxy, POOLER_ROLE, "pgbouncer", _CONSOLE)
+            yield from _pooled_endpoints(runtime, name, proxy, POOLER_ROLE, "postgres")
     elif user := role_for_password_key(own, name):
         yield from _application_role_endpoints(runtime, name, user)
 

@@ -24,7 +24,7 @@ from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Writer
 from kbpg.inventory.hosts import Role
 from kbpg.inventory.rules.versions import SUPPORTED_POSTGRESQL
-from kbpg.inventory.types import METRICS_ROLE, STREAM_ROLE
+from kbpg.inventory.types import METRICS_ROLE, POOLER_ROLE, STREAM_ROLE
 from kbpg.operations.consensus import store_operations
 from kbpg.services import pgbouncer
 from kbpg.services.data_directory import (
@@ -66,7 +66,6 @@ from kbpg.services.layout import (
     PGBACKREST,
     PGBACKREST_BACKUP,
     PGBACKREST_SERVER,
-    POOLER_USER,
     POSTGRESQL_METRICS,
     QUERY_HISTORY,
     REPLICATION_USER,
@@ -311,7 +310,7 @@ class PoolFact(pgbouncer.ConsoleFact[tuple[int, tuple[int, ...]]]):
     """The number of clients of a PgBouncer, and the pids of its PostgreSQL backends."""
 
     def read(self, console: pgbouncer.AdminConsole) -> tuple[int, tuple[int, ...]]:
-        clients = [row for row in console.show("CLIENTS") if row["user"] not in (POOLER_USER, METRICS_ROLE)]
+        clients = [row for row in console.show("CLIENTS") if row["user"] not in (POOLER_ROLE, METRICS_ROLE)]
         return len(clients), tuple(int(row["remote_pid"]) for row in console.show("SERVERS"))
 
 

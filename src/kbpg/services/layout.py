@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 from kbpg.inventory.pooler_processes import (
     MAX_PGBOUNCER_PROCESSES,
 )
-from kbpg.inventory.types import POOLER_ROLE
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -59,7 +58,6 @@ CONTAINER_DATA_PATH = "/var/lib/postgresql/data"
 
 REPLICATION_USER = "replicator"
 REWIND_USER = "rewind_user"
-POOLER_USER = POOLER_ROLE
 USERLIST = "userlist.txt"
 """PgBouncer's auth file, in `Layout.pgbouncer_dir`."""
 

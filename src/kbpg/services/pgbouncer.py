@@ -20,7 +20,7 @@ from kbpg.engine.transport import sql
 from kbpg.engine.transport.host import journaled_change
 from kbpg.engine.transport.sql import Login
 from kbpg.inventory.pooler_processes import PoolerProcess, pooler_processes
-from kbpg.services.layout import POOLER_USER
+from kbpg.inventory.types import POOLER_ROLE
 
 if TYPE_CHECKING:
     import psycopg
@@ -39,7 +39,7 @@ RESUME_COMMANDS: Final = ("RESUME", "ENABLE")
 def console_login(context: Context) -> Login:
     """Return the login for PgBouncer's console: the auth role, which is a console admin."""
     port = context.inventory.ports.pgbouncer
-    return context.make_login(POOLER_USER, "pgbouncer_password", "pgbouncer", port)
+    return context.make_login(POOLER_ROLE, "pgbouncer_password", "pgbouncer", port)
 
 
 @dataclass(frozen=True)

@@ -15,8 +15,9 @@ from kbpg.common.local import load_host_script
 from kbpg.common.secret import Secret
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.transport.host import Output
+from kbpg.inventory.types import POOLER_ROLE
 from kbpg.services.files import NOT_FOUND_STATUS
-from kbpg.services.layout import PATRONI, PGBOUNCER, POOLER_USER
+from kbpg.services.layout import PATRONI, PGBOUNCER
 
 _READ_CONFIG_SCRIPT = load_host_script("patroni_config.py")
 
@@ -148,7 +149,7 @@ def _make_login(user: object, password: object) -> tuple[str, Secret] | None:
 
 @dataclass(frozen=True)
 class PoolerInUseFact(ShellFact[Secret | None]):
-    """The password of `POOLER_USER` in PgBouncer's userlist.txt, at `path` or in its container.
+    """The password of `POOLER_ROLE` in PgBouncer's userlist.txt, at `path` or in its container.
 
     None if the user is not listed, or the file has only a hash.
     """
@@ -166,7 +167,7 @@ class PoolerInUseFact(ShellFact[Secret | None]):
 
     def parse(self, output: Output) -> Secret | None:
         """Parse `"user" "password"` lines, in which double quotes are doubled."""
-        line = re.compile(rf'^"{POOLER_USER}"\s+"((?:[^"]|"")+)"', re.MULTILINE)
+        line = re.compile(rf'^"{POOLER_ROLE}"\s+"((?:[^"]|"")+)"', re.MULTILINE)
         found = line.search(output.stdout)
         if found is None or re.match(r"md5[0-9a-f]{32}$|SCRAM-SHA-256\$", found[1]):
             return None

@@ -10,7 +10,7 @@ from kbpg.credentials.rotation import ROTATABLE_PASSWORDS
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, Placed, Resource, Stage, State, Step
-from kbpg.services.layout import POOLER_USER
+from kbpg.inventory.types import POOLER_ROLE
 from kbpg.services.sql_facts import RolesFact
 from kbpg.steps import CORE_STEPS, all_steps, s02_patroni, s04_pgbouncer, s05_pgvector
 from kbpg.steps.node import CertificateFile, patroni_file_resources
@@ -152,12 +152,12 @@ def _verifier_replicated_probe(context: Context) -> Probe:
     names = [name for name in context.topology.serving_clients if name in context.scope]
 
     def read_state(facts: Facts) -> State:
-        verifiers = {(facts.get(fact, name).get(POOLER_USER) or {}).get("verifier") for name in names}
+        verifiers = {(facts.get(fact, name).get(POOLER_ROLE) or {}).get("verifier") for name in names}
         return {"verifiers": len(verifiers)}
 
     sources = [(name, fact) for name in names]
     return Probe(
-        f"{POOLER_USER} on every node", {"verifiers": 1}, read_state, sources, deadline=REPLAY_DEADLINE
+        f"{POOLER_ROLE} on every node", {"verifiers": 1}, read_state, sources, deadline=REPLAY_DEADLINE
     )
 
 

@@ -35,10 +35,11 @@ from kbpg.inventory.pooler_processes import (
     pooler_processes,
 )
 from kbpg.inventory.rules.proxy_limits import max_pgbouncer_connections, pgbouncer_memory_limit
+from kbpg.inventory.types import POOLER_ROLE
 from kbpg.services import pgbouncer
 from kbpg.services.client_limit import SPARE_FILES, client_limit, client_limit_facts
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running, signal_container_command
-from kbpg.services.layout import PGBOUNCER, POOLER_USER, host_paths
+from kbpg.services.layout import PGBOUNCER, host_paths
 from kbpg.services.scripts import PGBOUNCER_LAUNCHER, PGBOUNCER_PROCESSES, SUPERVISOR, StartupScript
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
@@ -80,7 +81,7 @@ and logs nothing. An SSLRequest would log a failed TLS handshake at every check.
 
 def stages(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
     names = context.proxy_names
-    role = Role(context, POOLER_USER, context.credentials.pgbouncer_password)
+    role = Role(context, POOLER_ROLE, context.credentials.pgbouncer_password)
     return (
         Stage(StageId.ROLE, (Placed(CLUSTER, role),)),
         Stage("auth query", (Placed(CLUSTER, AuthQuery(context)),)),
@@ -351,7 +352,7 @@ def _current_server_tls(context: Context, runtime: Runtime) -> _ServerTls:
 def pgbouncer_query_probe(context: Context, proxy: str) -> Probe:
     """Return the probe that this proxy's PgBouncer serves a query from the auth role."""
     login = context.make_login(
-        POOLER_USER, "pgbouncer_password", "postgres", context.inventory.ports.pgbouncer
+        POOLER_ROLE, "pgbouncer_password", "postgres", context.inventory.ports.pgbouncer
     )
     fact = RowsFact(login, "answers", PING, pooled=True, live=True)
     sources: list[tuple[str, Fact[object]]] = [(proxy, fact)]

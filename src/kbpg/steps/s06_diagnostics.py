@@ -15,11 +15,11 @@ from kbpg.engine.model import CLUSTER, Placed, Stage, State
 from kbpg.engine.transport.sql import PING
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.rules.versions import FIXED_HNSW
-from kbpg.inventory.types import read_only_database_name
+from kbpg.inventory.types import POOLER_ROLE, read_only_database_name
 from kbpg.services import patroni
 from kbpg.services.alter_system import SAFE_SETTINGS
 from kbpg.services.consensus import consensus_store, member_status_fact
-from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
+from kbpg.services.layout import REPLICATION_USER, REWIND_USER
 from kbpg.services.patroni import ClusterFact, NodeFact
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.steps.resources.probe import Probe
@@ -136,7 +136,7 @@ def _scram_passwords_probe(context: Context) -> Probe:
     node = NodeFact(context.inventory.ports.patroni)
     roles = RolesFact(context.superuser_login())
     credentials = context.credentials
-    ours = (credentials.superuser, credentials.app_user, REPLICATION_USER, REWIND_USER, POOLER_USER)
+    ours = (credentials.superuser, credentials.app_user, REPLICATION_USER, REWIND_USER, POOLER_ROLE)
 
     def read_state(facts: Facts) -> State:
         found = facts.get(roles, patroni.primary_from_facts(facts, node, names))

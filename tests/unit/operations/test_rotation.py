@@ -19,8 +19,8 @@ from kbpg.credentials.file import ParsedCredentialsFile, complete_credentials, l
 from kbpg.credentials.model import ExtraSecrets
 from kbpg.engine.canary import WriteCanary
 from kbpg.engine.model import Status
+from kbpg.inventory.types import POOLER_ROLE
 from kbpg.operations.password_rotation import PasswordRotationPhase
-from kbpg.services.layout import POOLER_USER
 from kbpg.steps import s02_patroni
 from kbpg.steps.rotation import ALL_ROTATION_STEPS, APPLICATIONS_STEP, DB_HOST_PASSWORDS_STEP
 from kbpg.steps.selection import StageId, select_stages
@@ -32,7 +32,7 @@ USERS = {
     "kb_app": "app_password",
     "replicator": "replication_password",
     "rewind_user": "rewind_password",
-    POOLER_USER: "pgbouncer_password",
+    POOLER_ROLE: "pgbouncer_password",
 }
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 
 from kbpg.engine.transport.sql import PROBE_MARK
-from kbpg.inventory.types import DRILL_DATABASE, METRICS_ROLE
+from kbpg.inventory.types import DRILL_DATABASE, METRICS_ROLE, POOLER_ROLE
 from kbpg.on_host.history.model import Statement
-from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
+from kbpg.services.layout import REPLICATION_USER, REWIND_USER
 
-_SERVICE_ROLES = (POOLER_USER, METRICS_ROLE, REPLICATION_USER, REWIND_USER)
+_SERVICE_ROLES = (POOLER_ROLE, METRICS_ROLE, REPLICATION_USER, REWIND_USER)
 _ADMINISTRATIVE = re.compile(r"(?i)\Wpg_|^(set|show) ")
 _SESSION_RESET = re.compile(
     r"(CLOSE ALL|SET SESSION AUTHORIZATION DEFAULT|RESET ALL|UNLISTEN \*|DISCARD TEMP|DISCARD SEQUENCES)$"

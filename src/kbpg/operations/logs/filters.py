@@ -7,13 +7,13 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from kbpg.inventory.model import Inventory
-from kbpg.inventory.types import METRICS_ROLE, STREAM_ROLE
+from kbpg.inventory.types import METRICS_ROLE, POOLER_ROLE, STREAM_ROLE
 from kbpg.on_host.log_parsing.entries import Entry
 from kbpg.on_host.log_parsing.formats import Level
 from kbpg.on_host.log_parsing.lines import EPOCH, Timestamp
-from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
+from kbpg.services.layout import REPLICATION_USER, REWIND_USER
 
-_SERVICE_ROLE = f"({METRICS_ROLE}|{STREAM_ROLE}|{POOLER_USER}|{REPLICATION_USER}|{REWIND_USER})"
+_SERVICE_ROLE = f"({METRICS_ROLE}|{STREAM_ROLE}|{POOLER_ROLE}|{REPLICATION_USER}|{REWIND_USER})"
 _OWN_APPLICATION = r"(kbpg|Patroni|pg_isready|pgBackRest)(?!\S)"
 _OWN_SESSION = re.compile(rf"\] (\(client backend\)|[^@\s]+@\S+) {_OWN_APPLICATION}")
 """Only `log_line_prefix` has the application's name."""

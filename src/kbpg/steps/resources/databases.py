@@ -17,8 +17,8 @@ from kbpg.engine.transport import sql
 from kbpg.engine.transport.sql import Login
 from kbpg.inventory.extensions import extension_catalog
 from kbpg.inventory.model import OwnDatabase
-from kbpg.inventory.types import METRICS_ROLE, STREAM_ROLE
-from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
+from kbpg.inventory.types import METRICS_ROLE, POOLER_ROLE, STREAM_ROLE
+from kbpg.services.layout import REPLICATION_USER, REWIND_USER
 from kbpg.services.patroni import NodeFact, NodeStatus, primary_from_facts
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.steps.resources.locales import is_same_locale, locale_clause
@@ -464,5 +464,5 @@ def managed_roles(context: Context) -> frozenset[str]:
     """Return kbpg's own roles and those of the inventory."""
     credentials = context.credentials
     own = {role.name for role in context.inventory.roles}
-    fixed = {REPLICATION_USER, REWIND_USER, POOLER_USER, METRICS_ROLE, STREAM_ROLE}
+    fixed = {REPLICATION_USER, REWIND_USER, POOLER_ROLE, METRICS_ROLE, STREAM_ROLE}
     return frozenset({credentials.superuser, credentials.app_user, *fixed, *own})

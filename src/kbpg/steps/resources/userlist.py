@@ -20,9 +20,10 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact
 from kbpg.engine.model import ABSENT, Change, Impact, Runtime, Undo, Want
 from kbpg.engine.transport.host import Output
+from kbpg.inventory.types import POOLER_ROLE
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running, signal_container_command
 from kbpg.services.files import NOT_FOUND_STATUS, SECRET_DIGEST_KEY, FileFact, content_digest
-from kbpg.services.layout import OWNER, PGBOUNCER, POOLER_USER, USERLIST, host_paths
+from kbpg.services.layout import OWNER, PGBOUNCER, USERLIST, host_paths
 from kbpg.services.patroni import NodeFact, primary_from_facts
 from kbpg.services.sql_facts import RolesFact
 from kbpg.services.templates import render, userlist
@@ -146,7 +147,7 @@ class AuthUserEntry(File):
         cluster = self._context.inventory.cluster
         known = {cluster.superuser, cluster.app_user, *self._context.inventory.login_roles}
         found = {}
-        for name in sorted({*known, *listed} - {POOLER_USER}):
+        for name in sorted({*known, *listed} - {POOLER_ROLE}):
             verifier = pgbouncer_login_verifier(self._context, name, roles.get(name))
             if verifier or name in listed:
                 found[name] = verifier or UNMATCHABLE_VERIFIER

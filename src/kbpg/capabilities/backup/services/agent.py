@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from kbpg.capabilities.backup.services.pgbackrest import AGENT_LAUNCHER, CONTAINER_CONFIG_DIR
 from kbpg.credentials import scram
+from kbpg.inventory.types import POOLER_ROLE
 from kbpg.on_host.backup.catalog import format_time
 from kbpg.on_host.backup.messages import (
     DONE,
@@ -25,7 +26,7 @@ from kbpg.on_host.backup.planner import Target
 from kbpg.on_host.protocol import Failure, Reply
 from kbpg.services.agent_client import AgentFailed
 from kbpg.services.compat_backup_agent import AnyReleaseAgentClient
-from kbpg.services.layout import PGBACKREST, POOLER_USER, REPLICATION_USER, REWIND_USER
+from kbpg.services.layout import PGBACKREST, REPLICATION_USER, REWIND_USER
 
 if TYPE_CHECKING:
     from kbpg.credentials.model import Credentials
@@ -97,7 +98,7 @@ def login_roles(credentials: Credentials, live: Mapping[str, Mapping[str, Any]])
         credentials.app_user: (credentials.app_password, "login"),
         REPLICATION_USER: (credentials.replication_password, "login replication"),
         REWIND_USER: (credentials.rewind_password, "login"),
-        POOLER_USER: (credentials.pgbouncer_password, "login"),
+        POOLER_ROLE: (credentials.pgbouncer_password, "login"),
     }
     return {
         name: LoginRole(live.get(name, {}).get("verifier") or scram.make_verifier(password), attributes)
