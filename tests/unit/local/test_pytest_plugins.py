@@ -91,6 +91,9 @@ def test_in_a_thread():
     thread.start()
     thread.join()
 
+def test_caught():
+    with pytest.raises(OSError): os.system("true")
+
 def test_without_a_process(): pass
 """
 
@@ -99,6 +102,7 @@ def test_only_a_test_that_is_marked_external_may_start_a_process(tmp_path: Path)
     _, output = run(tmp_path, PROCESSES, "-rp")
     passed = [line.partition("::")[2] for line in output.splitlines() if line.startswith("PASSED")]
     assert passed == ["test_marked", "test_without_a_process"]
-    assert "4 failed, 2 passed in" in output
+    assert "4 failed, 2 passed, 1 error in" in output
+    assert "cannot start true: mark the test with @pytest.mark.external" in output
     assert "started true: mark the test with @pytest.mark.external" in output
     assert "git is hidden; to use it, mark the test with @pytest.mark.external" in output
