@@ -9,12 +9,14 @@ from typing import Any
 
 import psycopg
 import pytest
-from tests.fakes.health_scenario import Scenario
+from tests.fakes.health_scenario import INVENTORY, Scenario
 from tests.fakes.validation_scenario import CONFIG, READ, found, pretended, results, scenario, subject
 
 from kbpg.common.errors import Exit, HostError, Unreachable
 from kbpg.credentials.model import generate
 from kbpg.engine.facts import NotKnown
+from kbpg.engine.transport import sql
+from kbpg.health.acceptance.access import check_scram_only, check_wrong_password_refused
 from kbpg.health.acceptance.attempts import AttemptFailed
 from kbpg.health.acceptance.check import (
     NO_REPLICA,
@@ -232,8 +234,6 @@ def test_readable_private_key_fails_the_credentials_check() -> None:
 
 @pytest.mark.parametrize("method", ["md5", "password", "trust"])
 def test_a_weak_rule_is_named(method: str) -> None:
-    from kbpg.health.acceptance.access import check_scram_only
-
     broken = scenario()
     rules = SqlQueries(broken.context).rules
     broken.report("db-2", rules, (("host", "all", "kb_app", "192.0.2.11", method, ""),))
@@ -244,12 +244,24 @@ def test_a_weak_rule_is_named(method: str) -> None:
 
 
 def test_a_role_with_another_password_is_named() -> None:
-    from kbpg.health.acceptance.access import check_scram_only
-
     broken = scenario()
     broken.role("kb_app", verifier="md5" + "0" * 32)
     verdict = check_scram_only(subject(broken))
     assert "role kb_app has no SCRAM password" in (verdict.summary, *verdict.evidence)
+
+
+@pytest.mark.parametrize(("superuser_access", "attempts"), [("true", 8), ("false", 6)])
+def test_wrong_password_is_tried_only_where_the_role_may_log_in(monkeypatch, superuser_access, attempts):
+    def refuse(host, login, **options):
+        is_unknown = superuser_access == "false" and (login.user, login.port) == ("kb_admin", 6432)
+        raise psycopg.OperationalError("no such user" if is_unknown else "SASL authentication failed")
+
+    monkeypatch.setattr(sql, "connect", refuse)
+    cluster = Scenario(f"{INVENTORY}pgbouncer: {{superuser_access: {superuser_access}}}\n")
+    connected = dataclasses.replace(subject(cluster), hosts=dict.fromkeys(cluster.context.proxy_names))
+    verdict = check_wrong_password_refused(connected)
+    assert verdict.outcome is CheckOutcome.PASSED
+    assert verdict.summary == f"refused in {attempts} of {attempts} attempts"
 
 
 # --- running the checks ---------------------------------------------------------------------------------

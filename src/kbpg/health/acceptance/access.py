@@ -179,7 +179,7 @@ def check_login(subject: AcceptanceSubject, kind: UriKind, *, admin: bool) -> Ch
     ports = inventory.ports
     port = ports.pgbouncer if kind is UriKind.POOLED else ports.primary
     login = subject.login_for_port(port, admin=admin)
-    if kind is UriKind.POOLED and admin and not inventory.pgbouncer.superuser_access:
+    if admin and subject.rejects_superuser(port):
         return _check_rejected(subject, login, "pgbouncer.superuser_access")
     if not admin and subject.rejects_application(port):
         return _check_rejected(subject, subject.context.application_login(port), "its access rule")
@@ -245,13 +245,14 @@ def check_credentials_file(subject: AcceptanceSubject) -> CheckVerdict:
 
 
 def check_wrong_password_refused(subject: AcceptanceSubject) -> CheckVerdict:
-    """Check that a wrong password is refused on the direct and pooled ports, for both users."""
+    """Check that a wrong password is refused on the direct and pooled ports, for each user that may use them."""
     ports = subject.context.inventory.ports
     wrong = Secret(secrets.token_urlsafe(24))
     logins = [
         subject.login_for_port(port, admin=admin)
         for port in (ports.primary, ports.pgbouncer)
         for admin in (False, True)
+        if not (admin and subject.rejects_superuser(port))
     ]
     attempts = {
         Place(proxy, each.port, each.user): each for proxy in subject.context.proxy_names for each in logins

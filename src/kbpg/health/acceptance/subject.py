@@ -126,6 +126,10 @@ class AcceptanceSubject:
         inventory = self.context.inventory
         return port != inventory.ports.pgbouncer and application_needs_pooler(inventory)
 
+    def rejects_superuser(self, port: int) -> bool:
+        inventory = self.context.inventory
+        return port == inventory.ports.pgbouncer and not inventory.pgbouncer.superuser_access
+
     def login_for_port(self, port: int, *, admin: bool = False, database: str | None = None) -> Login:
         """Return the application's login, or the superuser's if `admin` or if `port` rejects the former."""
         own = self.context.credentials
