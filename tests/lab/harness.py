@@ -214,7 +214,8 @@ class Lab:
 
     def sh(self, host: str, script: str, *, check: bool = True, timeout: float = 60) -> str:
         """Run a script as root on a lab host, with `docker exec`."""
-        argv = ["docker", "exec", "-i", f"kbpg-{host}", "sh", "-c", script]
+        no_proxy = "--env=no_proxy=*"  # Docker gives its configured proxy to every container
+        argv = ["docker", "exec", "-i", no_proxy, f"kbpg-{host}", "sh", "-c", script]
         done = subprocess.run(argv, capture_output=True, text=True, timeout=timeout, check=False)
         assert not check or done.returncode == 0, f"{host}: {script}: {done.stdout}{done.stderr}"
         return done.stdout
