@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from kbpg.inventory.model import Inventory
-from kbpg.inventory.types import DURATION_UNITS
+from kbpg.inventory.types import DURATION_UNITS, POOLER_ROLE
 
 
 @dataclass(frozen=True)
@@ -104,7 +104,7 @@ def _for_synchronous_application(inventory: Inventory, sessions: Sessions) -> bo
 
 def _for_password_lookup(inventory: Inventory, sessions: Sessions) -> bool:
     """PgBouncer cannot send startup options."""
-    return sessions.role in (None, "pgbouncer_auth") and sessions.database in (None, "postgres")
+    return sessions.role in (None, POOLER_ROLE) and sessions.database in (None, "postgres")
 
 
 def _in_database_postgres(inventory: Inventory, sessions: Sessions) -> bool:

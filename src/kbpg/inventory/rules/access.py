@@ -10,7 +10,7 @@ from kbpg.inventory import access_rules
 from kbpg.inventory.hba import ALL, CERT, LDAP, REJECT, REPLICATION, SCRAM, Connection, first_match
 from kbpg.inventory.model import Inventory, OwnRole
 from kbpg.inventory.rules.registry import Violation, rule
-from kbpg.inventory.types import DRILL_DATABASE, LOOPBACK, METRICS_ROLE, STREAM_ROLE
+from kbpg.inventory.types import DRILL_DATABASE, LOOPBACK, METRICS_ROLE, POOLER_ROLE, STREAM_ROLE
 
 _NEEDS_DIRECTORY = "ldap requires the section access.ldap"
 
@@ -100,7 +100,7 @@ def _required_logins(inventory: Inventory) -> Iterator[tuple[str, Connection]]:
         *(("replication", role, [database], nodes) for role, database in access_rules.NODE_ROLES.items()),
         ("kbpg", cluster.superuser, databases, nodes),
         ("kbpg", cluster.superuser, ["postgres", cluster.database], proxies),
-        ("PgBouncer", "pgbouncer_auth", ["postgres"], proxies),
+        ("PgBouncer", POOLER_ROLE, ["postgres"], proxies),
         ("kbpg", cluster.app_user, [cluster.database, DRILL_DATABASE], proxies),
     ]
     if inventory.has_metrics_role:

@@ -18,7 +18,7 @@ from kbpg.engine.transport import sql
 from kbpg.engine.transport.sql import AUTHENTICATION_FAILED, NO_LOGGING_SETTINGS
 from kbpg.inventory.document import SIZE_UNITS
 from kbpg.inventory.model import OwnRole, Setting
-from kbpg.inventory.types import METRICS_ROLE, normalize_parameter_units, parse_boolean
+from kbpg.inventory.types import METRICS_ROLE, POOLER_ROLE, normalize_parameter_units, parse_boolean
 from kbpg.services.layout import CONTAINER_UID, PATRONI
 from kbpg.services.sql_facts import RolesFact, RowsFact, explain_statement_statistics_error
 from kbpg.services.templates import render
@@ -63,7 +63,7 @@ class AuthQuery(PrimaryResource):
         body = render("sql/pgbouncer_user_lookup.body.sql.j2", inventory=self._context.inventory)
         owner = self._context.inventory.cluster.superuser
         return _auth_function_state(
-            body, True, "search_path=pg_catalog, pg_temp", owner, "pgbouncer_auth", "pgbouncer_auth"
+            body, True, "search_path=pg_catalog, pg_temp", owner, POOLER_ROLE, POOLER_ROLE
         )
 
     def have(self, facts: Facts) -> Want:
