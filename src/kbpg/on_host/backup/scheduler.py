@@ -14,7 +14,7 @@ from kbpg.on_host.backup import backups, cluster, datadirs, host, info_files
 from kbpg.on_host.backup.catalog import SeenBackup
 from kbpg.on_host.backup.cluster import LocalStatus
 from kbpg.on_host.backup.jobs import Job
-from kbpg.on_host.backup.messages import FAILED, INTERRUPTED, RestoreCopy, RestoreTest
+from kbpg.on_host.backup.messages import FAILED, INTERRUPTED, JobState, RestoreCopy, RestoreTest
 from kbpg.on_host.backup.repository import NO_BACKUP, OK, Repo, combined_info, repos, unreachable_repositories
 from kbpg.on_host.backup.schedule import backup_due, restore_test_due
 from kbpg.on_host.backup.sources import WalSources
@@ -218,49 +218,81 @@ class BackupScheduler:
 
 
 def schedule_restore_test(status: LocalStatus | None) -> None:
-    """Clean up after a killed test, and start one that is due, on the streaming replica whose name sorts first."""
+    """Clean up after a killed test, and start one that is due if it is this node's turn."""
     job = Job(RestoreTest.command)
     state = host.read_state("state")
     last = job.state()
     if job.is_running():
         return
+    _clean_up_after_test(job, last)
+    # The list of backups must be newer than the last test, or it lacks that test's result
+    if status is None or not status.timeline or not state.get("info") or state["at"] <= (last.at or ""):
+        return
+    due = _repositories_due_for_test(state["info"], local_history(status.timeline))
+    # A test records its result in the repository, to which only the source site may write
+    if status.primary or not due or cluster.is_standby_site():
+        _expire_test_state(last)
+        return
+    if _is_backing_off(last):
+        return
+    repository = _next_repository(due, last)
+    if _node_for_tests() == cluster.local_node_name() and not _is_used_by_restore():
+        host.log(f"starting a restore test of repository {repository}")
+        job.start(RestoreTest(repository))
+
+
+def _clean_up_after_test(job: Job, last: JobState) -> None:
     if last.status == INTERRUPTED:
         job.cancel()
     if (leftover := datadirs.copy_path(datadirs.TESTED)).exists():
         datadirs.delete_copy_if_primary_runs(leftover)
-    # The list of backups must be newer than the last test, or it lacks that test's result
-    if status is None or not status.timeline or not state.get("info") or state["at"] <= (last.at or ""):
-        return
-    history = local_history(status.timeline)
+
+
+def _repositories_due_for_test(info: Sequence[dict[str, Any]], history: History) -> list[int]:
     now = datetime.now(UTC)
-    due = [
+    return [
         repo.number
-        for repo, taken in backups_by_repository(state["info"]).items()
+        for repo, taken in backups_by_repository(info).items()
         if restore_test_due(
             [b for b in taken if history.contains(b.timeline, b.stop_lsn)], host.settings(), now
         )
     ]
-    # A test records its result in the repository, to which only the source site may write
-    if status.primary or not due or cluster.is_standby_site():
-        if host.settings().prove_every or time.time() - (last.finished or 0) > RETRY_INTERVAL:
-            (host.STATE / "restore-test.json").unlink(missing_ok=True)
-        return
-    if last.status == FAILED and last.finished:
-        if time.time() - last.finished < max(POLL_INTERVAL, 20 * (last.finished - last.started)):
-            return
-        failed = from_json(RestoreTest, last.request)
-        due.sort(key=lambda number: number == failed.repository)
+
+
+def _expire_test_state(last: JobState) -> None:
+    """Delete the last test's state file. Without scheduled tests, it is kept for `RETRY_INTERVAL`."""
+    if host.settings().prove_every or time.time() - (last.finished or 0) > RETRY_INTERVAL:
+        (host.STATE / "restore-test.json").unlink(missing_ok=True)
+
+
+def _is_backing_off(last: JobState) -> bool:
+    """After a failed test, wait 20 times as long as it ran, so that retries do not keep the node busy."""
+    if last.status != FAILED or not last.finished:
+        return False
+    duration = last.finished - last.started
+    return time.time() - last.finished < max(POLL_INTERVAL, 20 * duration)
+
+
+def _next_repository(due: Sequence[int], last: JobState) -> int:
+    """Return the first that is due. One whose test has just failed comes last, so that it cannot block the others."""
+    if last.status != FAILED or not last.finished:
+        return due[0]
+    failed = from_json(RestoreTest, last.request).repository
+    return next((number for number in due if number != failed), due[0])
+
+
+def _node_for_tests() -> str | None:
+    """Return the streaming replica whose name sorts first, so that all nodes choose the same one."""
     streaming = [each for each in cluster.members() if each.get("state") == "streaming"]
     # A replica-only host may be smaller, or need its disk for a restore
     voters = [each for each in streaming if not each.get("tags", {}).get("nofailover")]
-    replicas = sorted(each["name"] for each in voters or streaming)
-    in_use = (
-        any(host.DATA.parent.glob("pgdata.before-*/postmaster.pid")) or Job(RestoreCopy.command).is_running()
+    return min((each["name"] for each in voters or streaming), default=None)
+
+
+def _is_used_by_restore() -> bool:
+    """Return whether a restore uses this node: for a copy, or to run the data from before a cutover."""
+    return (
+        any(host.DATA.parent.glob("pgdata.before-*/postmaster.pid"))
+        or Job(RestoreCopy.command).is_running()
+        or datadirs.copy_path(datadirs.RESTORED).exists()
     )
-    if (
-        replicas[:1] == [cluster.local_node_name()]
-        and not in_use
-        and not datadirs.copy_path(datadirs.RESTORED).exists()
-    ):
-        host.log(f"starting a restore test of repository {due[0]}")
-        job.start(RestoreTest(due[0]))
