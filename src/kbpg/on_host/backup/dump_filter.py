@@ -67,8 +67,11 @@ _SET_SEARCH_PATH = f"""
 format('select set_config(''search_path'', %L, true);', concat_ws(', ', 'pg_catalog', {{schema}}::regnamespace,
   nullif(current_setting('kbpg.origin'), ''), coalesce(({_SEARCH_PATH_SETTING}), '"$user", public'), 'pg_temp'))
 """
-_CALLS = f"""
-with recursive {_SELECTED}, {owners.SHARED_HIERARCHIES},
+
+# --- Definitions ---
+# A relation and what belongs to it, which is all created as the relation's owner.
+# `stored` is the table or index that the part creates, and that may need a tablespace.
+_RELATION_PARTS = """
 part (class, id, relation, stored) as (
   select tableoid, oid, oid, oid from selected where relkind not in ('S', 'c', 't')
   union all select tableoid, oid, adrelid, 0 from pg_attrdef
@@ -76,7 +79,11 @@ part (class, id, relation, stored) as (
   union all select tableoid, oid, tgrelid, 0 from pg_trigger where not tgisinternal
   union all select tableoid, oid, ev_class, 0 from pg_rewrite
   union all select tableoid, oid, polrelid, 0 from pg_policy
-  union all select tableoid, oid, stxrelid, 0 from pg_statistic_ext),
+  union all select tableoid, oid, stxrelid, 0 from pg_statistic_ext)
+"""
+# The objects whose definition may evaluate an expression: those parts, domains and their constraints, aggregates,
+# and functions with a parsed body or defaults. Only a superuser can create a function in an untrusted language.
+_EVALUATING_OBJECTS = """
 object (class, id, owner, schema, stored) as (
   select class, id, relowner, relnamespace, stored from part join selected on oid = relation
   where relation not in (table shared)
@@ -86,68 +93,106 @@ object (class, id, owner, schema, stored) as (
   union all select tableoid, oid, proowner, pronamespace, 0 from pg_proc
     where prokind = 'a' or prosqlbody is not null
       or proargdefaults is not null and prolang in (select oid from pg_language where lanpltrusted))
+"""
+# What the `object` refers to, itself or through a part that its definition may include, such as a column's default
+_USED_OBJECTS = """
+used as (
+  select refclassid, refobjid, found.* from (
+    select class, id
+    union select classid, objid from pg_depend where (refclassid, refobjid) = (class, id) and deptype <> 'n'
+  ) inline (classid, objid) join pg_depend using (classid, objid),
+    pg_identify_object(refclassid, refobjid, 0) found)
+"""
+# The privileges that creating the `object` requires. Its owner may never have had them, or get them only at the end
+# of the dump, so `kbpg_run_as` grants the missing ones for that statement.
+_REQUIRED_PRIVILEGES = """
+-- To create the object in its schema, and to name the objects that it uses
+select array[unnest(array['usage', 'create']), 'schema', object.schema::regnamespace::text]
+union select array['usage', 'schema', used.schema] from used where used.schema is not null
+-- Extended statistics may be in another schema than their table
+union select array['create', 'schema', stxnamespace::regnamespace::text] from pg_statistic_ext
+  where (tableoid, oid) = (class, id)
+-- CREATE FOREIGN TABLE checks the server, and CREATE TRIGGER the function
+union select array['usage', 'foreign server', identity] from used where type = 'server'
+union select array['execute', 'function', identity] from used
+  where type = 'function' and class = 'pg_trigger'::regclass
+-- A foreign key also references each partition of its target
+union select array['references', 'table', coalesce(relid, confrelid::regclass)::text]
+  from pg_constraint left join pg_partition_tree(confrelid) on true
+  where (pg_constraint.tableoid, oid) = (class, id) and contype = 'f'
+-- Without this, a foreign key is validated row by row
+union select array['select', 'table', confrelid::regclass::text] from pg_constraint
+  where (tableoid, oid) = (class, id) and contype = 'f' and has_table_privilege(owner, confrelid, 'select')
+-- For a table or an index outside the default tablespace
+union select array['create', 'tablespace', quote_ident(spcname)]
+  from pg_class join pg_tablespace on pg_tablespace.oid = reltablespace where pg_class.oid = stored
+"""
+# The start of the call that runs the `object`'s definition as its owner. `DumpFilter` appends the definition.
+_CALL_AS_OWNER = f"""
+with {_USED_OBJECTS}
+select format('call pg_temp.kbpg_run_as(%L::regrole, %L::text[], %L::text || ', owner::regrole,
+  array({_REQUIRED_PRIVILEGES}),
+  case when exists (select from used where type in ('function', 'operator'))
+    then {_SET_SEARCH_PATH.format(schema="object.schema")} else '' end)
+"""
+# For each object of a role that is no superuser: its entry in the dump, its name if it is a relation, and the call
+_CALLS = f"""
+with recursive {_SELECTED}, {owners.SHARED_HIERARCHIES}, {_RELATION_PARTS}, {_EVALUATING_OBJECTS}
 select format('class %s OID %s', class, id), case when class = 'pg_class'::regclass then id::regclass::text end,
-  (with used as (
-      select refclassid, refobjid, found.* from (
-        select class, id
-        union select classid, objid from pg_depend where (refclassid, refobjid) = (class, id) and deptype <> 'n'
-      ) inline (classid, objid) join pg_depend using (classid, objid),
-        pg_identify_object(refclassid, refobjid, 0) found)
-  select format('call pg_temp.kbpg_run_as(%L::regrole, %L::text[], %L::text || ', owner::regrole, array(
-    select array[unnest(array['usage', 'create']), 'schema', object.schema::regnamespace::text]
-    union select array['usage', 'schema', used.schema] from used where used.schema is not null
-    union select array['create', 'schema', stxnamespace::regnamespace::text] from pg_statistic_ext
-      where (tableoid, oid) = (class, id)
-    union select array['usage', 'foreign server', identity] from used where type = 'server'
-    union select array['execute', 'function', identity] from used
-      where type = 'function' and class = 'pg_trigger'::regclass
-    union select array['references', 'table', coalesce(relid, confrelid::regclass)::text]
-      from pg_constraint left join pg_partition_tree(confrelid) on true
-      where (pg_constraint.tableoid, oid) = (class, id) and contype = 'f'
-    -- Without this, a foreign key is validated row by row
-    union select array['select', 'table', confrelid::regclass::text] from pg_constraint
-      where (tableoid, oid) = (class, id) and contype = 'f' and has_table_privilege(owner, confrelid, 'select')
-    union select array['create', 'tablespace', quote_ident(spcname)]
-      from pg_class join pg_tablespace on pg_tablespace.oid = reltablespace where pg_class.oid = stored),
-    case when exists (select from used where type in ('function', 'operator'))
-      then {_SET_SEARCH_PATH.format(schema="object.schema")} else '' end))
+  ({_CALL_AS_OWNER})
 from object join pg_roles on pg_roles.oid = owner where not rolsuper and object.schema in (table dumped)
 """
+
+# --- Rows ---
+# The columns that the dump has for the table `loaded`. They are staged as text, because a cast may check a domain.
+_COPIED_COLUMNS = """
+select count(*) as width, string_agg(quote_ident(attname), ', ' order by n) as names,
+  string_agg(format('c%s::%s', n, format_type(atttypid, atttypmod)), ', ' order by n) as casts,
+  array_agg(distinct typnamespace) as schemas
+from (select *, row_number() over (order by attnum) - 1 as n from pg_attribute
+  where attrelid = loaded.oid and attnum > 0 and not attisdropped and attgenerated = '') copied
+ join pg_type on pg_type.oid = atttypid
+"""
+# The call that moves the staged rows into `target` as its owner, who must be able to name the table and its types
+_INSERT_AS_OWNER = f"""
+format('call pg_temp.kbpg_run_as(%L::regrole, %L::text[], %L::text);', target.relowner::regrole,
+  array(select array['usage', 'schema', unnest(schemas || target.relnamespace)::regnamespace::text]),
+  {_SET_SEARCH_PATH.format(schema="target.relnamespace")} ||
+  format('insert into %s %s overriding system value select %s from pg_temp.kbpg_rows_%s',
+    target.oid::regclass, '(' || names || ')', casts, width))
+"""
+# For each table of a role that is no superuser, unless an extension creates it: its entry in the dump, and the fields
+# of its `_TableLoad`
 _TABLES = f"""
 with {_SELECTED}
 select format('class 0 OID %s', loaded.oid), case when not ({_IS_PLAIN}) then width::text end,
   case when {_IS_PLAIN} then format('call pg_temp.kbpg_require_plain(%L::regclass, %s);', loaded.oid::regclass, width)
-  else format('call pg_temp.kbpg_run_as(%L::regrole, %L::text[], %L::text);', target.relowner::regrole,
-    array(select array['usage', 'schema', unnest(schemas || target.relnamespace)::regnamespace::text]),
-    {_SET_SEARCH_PATH.format(schema="target.relnamespace")} ||
-    format('insert into %s %s overriding system value select %s from pg_temp.kbpg_rows_%s',
-      target.oid::regclass, '(' || names || ')', casts, width)) end
+  else {_INSERT_AS_OWNER} end
 from selected loaded join pg_roles on pg_roles.oid = relowner
  join pg_class target on target.oid = case when {_IS_REROUTED} then pg_partition_root(loaded.oid) else loaded.oid end,
-lateral (
-  select count(*) as width, string_agg(quote_ident(attname), ', ' order by n) as names,
-    string_agg(format('c%s::%s', n, format_type(atttypid, atttypmod)), ', ' order by n) as casts,
-    array_agg(distinct typnamespace) as schemas
-  from (select *, row_number() over (order by attnum) - 1 as n from pg_attribute
-    where attrelid = loaded.oid and attnum > 0 and not attisdropped and attgenerated = '') copied
-   join pg_type on pg_type.oid = atttypid) columns
+lateral ({_COPIED_COLUMNS}) columns
 where loaded.relkind = 'r' and not rolsuper
   and not exists (select from pg_depend where (classid, objid, deptype) = (loaded.tableoid, loaded.oid, 'e'))
 """
-# Privileges come last in a database's dump, but the owners' functions need these earlier.
-# A schema's dump has none, which would let everyone execute its functions.
-_PRIVILEGES = f"""
-with {_SELECTED}
+
+# --- Privileges ---
+# Privileges come last in a database's dump, but the owners' functions need the use of schemas earlier
+_GRANT_SCHEMA_USAGE = """
 select format('class %s OID %s', tableoid, oid), null,
   string_agg(format('grant usage on schema %I to %s;', nspname,
     case grantee when 0 then 'public' else grantee::regrole::text end), '')
 from pg_namespace, aclexplode(nspacl)
 where privilege_type = 'USAGE' and current_setting('kbpg.schema') = '' group by 1
-union all select format('class %s OID %s', tableoid, oid), null,
+"""
+# A schema's dump has no privileges, which would let everyone execute its SECURITY DEFINER functions
+_REVOKE_DEFINER_FUNCTIONS = """
+select format('class %s OID %s', tableoid, oid), null,
   format('revoke all on routine %s from public;', oid::regprocedure)
 from pg_proc where pronamespace in (table dumped) and prosecdef and current_setting('kbpg.schema') <> ''
   and not has_function_privilege('public', oid, 'execute')
 """
+# By entry in the dump, the statements that follow its definition
+_PRIVILEGES = f"with {_SELECTED} {_GRANT_SCHEMA_USAGE} union all {_REVOKE_DEFINER_FUNCTIONS}"
 
 
 @dataclass(frozen=True)
