@@ -275,4 +275,6 @@ def combine_results(results: Mapping[str, tuple[str, ExternalEtcdView] | str]) -
         }
     elif usable:
         return replace(next(iter(usable.values()))[1], endpoints=errors)
-    return ExternalEtcdView(None, False, 0, 0, 0, {}, endpoints=errors)
+    return ExternalEtcdView(
+        leader=None, has_quorum=False, term=0, commit_index=0, log_length=0, partners={}, endpoints=errors
+    )
