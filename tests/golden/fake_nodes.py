@@ -9,7 +9,7 @@ from tests.golden.test_leaderless import HAPROXY
 from kbpg.engine.transport.trust import TlsState
 from kbpg.services.templates import render
 from kbpg.steps.images import HAPROXY_IMAGE
-from kbpg.steps.s03_haproxy import RELOAD, SAVE_SERVER_STATE, SCRIPTS
+from kbpg.steps.s03_haproxy import CONFIGURATION, RELOAD_SCRIPT, SCRIPTS
 
 INSIDE = Path(__file__).parent / "inside"
 
@@ -39,7 +39,8 @@ def run_scenario(inventory, script, scenario):
             if request == b"start\n":
                 assert docker("start", haproxy).returncode == 0
             else:
-                assert b"Success=1" in docker("exec", haproxy, "sh", "-c", SAVE_SERVER_STATE + RELOAD).stdout
+                reload = ("sh", "-c", RELOAD_SCRIPT, "sh", "/run/haproxy", CONFIGURATION, "now")
+                assert b"Success=1" in docker("exec", haproxy, *reload).stdout
             running.stdin.write(b"done\n")
         assert running.wait() == 0, log(haproxy)
         assert "runtime error" not in log(haproxy)

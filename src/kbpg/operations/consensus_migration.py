@@ -211,7 +211,7 @@ class Migration:
         )
 
     def _patroni_container(self, name: str) -> Container:
-        found = patroni_container_resources(self._new, self._new.inventory.host(name))[0].resource
+        found = patroni_container_resources(self._new, self._new.inventory.host(name))[0]
         assert isinstance(found, Container)  # noqa: S101
         return found
 

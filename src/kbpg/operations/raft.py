@@ -473,7 +473,7 @@ class Rebuild:
             self.runtime.hosts[name].run(["docker", "start", PATRONI])
         else:
             container, *_ = patroni_container_resources(self._context, self._context.inventory.host(name))
-            container.resource.fix(self.runtime.for_place(name), Change(ABSENT, {}))
+            container.fix(self.runtime.for_place(name), Change(ABSENT, {}))
 
     def _abort_rebuild(self, error: Refused, before: BeforeRebuild) -> Refused:
         """Restart what was running, remove the state file unless an earlier run wrote it, and return the error."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -38,3 +38,9 @@ class InstallHooks(Hooks):
     """Step 02, before any other SQL change: remove what restored data may still contain."""
     database_stages: Stages = lambda context: ()
     """Step 05: its objects in the databases."""
+
+
+def capability_stages(context: Context, hook: Callable[[InstallHooks], Stages]) -> Iterator[Stage]:
+    """Yield the stages that the capabilities add through this hook."""
+    for hooks in context.capabilities.hooks(InstallHooks):
+        yield from hook(hooks)(context)

@@ -42,6 +42,15 @@ def patroni_image(context: Context) -> ImageSpec:
     return replace(spec, pgbackrest=pgbackrest_choice(context)) if inventory.backup else spec
 
 
+def patroni_image_hosts(context: Context) -> list[str]:
+    """Return the db hosts, and then the repository host, whose pgBackRest runs from the same image."""
+    names = list(context.db_names)
+    repository_host = context.inventory.repository_host
+    if repository_host and repository_host.name not in names:
+        names.append(repository_host.name)
+    return names
+
+
 def checked_patroni_image(context: Context) -> ImageSpec:
     """Return the same with a check of its packages, for the first step that needs the image."""
     inventory = context.inventory

@@ -26,7 +26,7 @@ from kbpg.credentials.certificates.parsing import common_name, parse_certificate
 from kbpg.credentials.certificates.user_supplied import load_user_leaf
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.engine.model import Change, Impact, Placed, Runtime, State, Undo
+from kbpg.engine.model import Change, Impact, Resource, Runtime, State, Undo
 from kbpg.engine.transport import rest
 from kbpg.engine.transport.host import Reader
 from kbpg.engine.transport.trust import BUNDLE, CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
@@ -297,21 +297,19 @@ def patroni_file_resources(context: Context, host: Host) -> list[File]:
     return [*directory.tls_files(), *own]
 
 
-def patroni_container_resources(context: Context, host: Host) -> list[Placed]:
+def patroni_container_resources(context: Context, host: Host) -> list[Resource]:
     """Return the resources for Patroni on `host`: the container, no memory limit (ADR 0019), and the reload."""
     loaded = _loaded_configuration(context, host)
     container = _container(context, host, loaded.config)
     limit = MemoryLimit(container.spec, DB_CONTAINERS)
-    return [Placed(host.name, resource) for resource in (container, limit, loaded)]
+    return [container, limit, loaded]
 
 
-def early_reload_resource(context: Context, host: Host) -> Placed:
+def early_reload_resources(context: Context, host: Host) -> list[Resource]:
     """Return an early reload of a Patroni that will be restarted, so that pg_hba admits new hosts when they clone."""
     loaded = _loaded_configuration(context, host)
     container = _container(context, host, loaded.config)
-    return Placed(
-        host.name, LoadedBeforeReplacement(loaded, container, NodeFact(context.inventory.ports.patroni))
-    )
+    return [LoadedBeforeReplacement(loaded, container, NodeFact(context.inventory.ports.patroni))]
 
 
 def _container(context: Context, host: Host, config: ContainerConfiguration) -> Container:

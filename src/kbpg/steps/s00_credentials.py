@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -18,7 +18,18 @@ from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.credentials.model import NO_EXTRA_SECRETS, ExtraSecrets
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, LocalFact
-from kbpg.engine.model import ABSENT, CONTROLLER, Change, Placed, Requirement, Resource, Runtime, Stage, Want
+from kbpg.engine.model import (
+    ABSENT,
+    CONTROLLER,
+    Change,
+    Placed,
+    Requirement,
+    Resource,
+    Runtime,
+    Stage,
+    Want,
+    on_each,
+)
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import CA
 from kbpg.services.data_directory import cluster_record_fact
@@ -26,8 +37,9 @@ from kbpg.services.docker import DB_CONTAINERS, LABEL_SPEC, PROXY_CONTAINERS
 from kbpg.services.installed_certificates import installed_tls_fact
 from kbpg.services.layout import PATRONI, host_paths
 from kbpg.steps import s05_pgvector
-from kbpg.steps.hooks import InstallHooks
+from kbpg.steps.hooks import capability_stages
 from kbpg.steps.resources.files import DirectoryFact
+from kbpg.steps.stage_list import on_controller, stage_list
 
 # --- Certificates ---
 
@@ -137,13 +149,13 @@ def certificate_requirement_stages(context: Context) -> Iterator[Stage]:
     hosts = context.inventory.hosts
     lost = tuple(Placed(host.name, CaKeyNotLost(context, host)) for host in hosts)
     yield Stage("check for an existing CA", lost, requirement=True, unlimited=True)
-    yield Stage("certificates unchanged", (Placed(CONTROLLER, PkiUnchanged(context)),), requirement=True)
+    yield Stage("certificates unchanged", on_controller(PkiUnchanged(context)), requirement=True)
 
 
 def certificate_stages(context: Context) -> Iterator[Stage]:
     """Yield the stage that writes the certificates, if kbpg issues them."""
     if not context.pki.is_user_supplied:
-        yield Stage("certificates", (Placed(CONTROLLER, PkiFiles(context)),))
+        yield Stage("certificates", on_controller(PkiFiles(context)))
 
 
 # --- The credentials file ---
@@ -282,21 +294,14 @@ class CredentialsFile(Resource):
         file.write(self._fact.path, file.render(self._context.credentials, found))
 
 
-def stages(context: Context) -> Sequence[Stage]:
-    lost = [Placed(name, CredentialsNotLost(context)) for name in context.db_names]
-    lost += [Placed(name, ProxyCredentialsNotLost(context)) for name in context.proxy_names]
-    return (
-        Stage("check for an existing cluster", tuple(lost), requirement=True, unlimited=True),
-        *(
-            stage
-            for hooks in context.capabilities.hooks(InstallHooks)
-            for stage in hooks.credential_requirements(context)
-        ),
-        *s05_pgvector.role_password_requirements(context),
-        Stage(
-            "credentials unchanged", (Placed(CONTROLLER, CredentialsUnchanged(context)),), requirement=True
-        ),
-        *certificate_requirement_stages(context),
-        Stage("file", (Placed(CONTROLLER, CredentialsFile(context)),)),
-        *certificate_stages(context),
-    )
+@stage_list
+def stages(context: Context) -> Iterator[Stage]:
+    on_db_hosts = on_each(context.db_names, CredentialsNotLost(context))
+    on_proxies = on_each(context.proxy_names, ProxyCredentialsNotLost(context))
+    yield Stage("check for an existing cluster", on_db_hosts + on_proxies, requirement=True, unlimited=True)
+    yield from capability_stages(context, lambda hooks: hooks.credential_requirements)
+    yield from s05_pgvector.role_password_requirements(context)
+    yield Stage("credentials unchanged", on_controller(CredentialsUnchanged(context)), requirement=True)
+    yield from certificate_requirement_stages(context)
+    yield Stage("file", on_controller(CredentialsFile(context)))
+    yield from certificate_stages(context)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator
+from functools import partial
 from pathlib import PurePosixPath
 
 from kbpg.engine.context import Context
-from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Resource, Stage
+from kbpg.engine.model import Resource, Stage, on_each
 from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import LOOPBACK
@@ -41,52 +42,43 @@ from kbpg.steps.resources.preflight.resource import Preflight
 from kbpg.steps.resources.preflight.subject import HostRequirements
 from kbpg.steps.resources.system import Docker, DockerAtBoot, Nftables, TimeService
 from kbpg.steps.resources.virtual_ip import virtual_ip_requirement
+from kbpg.steps.stage_list import on_cluster, on_controller, per_host, stage_list
 
 
+@stage_list
 def stages(
     context: Context, *, adopting: bool = False, allow_collation_change: bool = False
-) -> Sequence[Stage]:
-    """Return the stages of step 01; with `report` in the inventory, sysctls and clock are left alone."""
-    inventory = context.inventory
-    hosts = inventory.hosts
-    prepare = inventory.prepare
-    found = [
-        Stage(
-            "preflight",
-            tuple(
-                Placed(h.name, Preflight(context, h, host_requirements(context, h), adopting=adopting))
-                for h in hosts
-            ),
-            requirement=True,
-        )
-    ]
-    found += virtual_ip_requirement(context)
+) -> Iterator[Stage]:
+    """With `report` in the inventory, sysctls and clock are left alone."""
+    hosts = context.inventory.hosts
+    names = [host.name for host in hosts]
+    prepare = context.inventory.prepare
+    yield Stage(
+        "preflight", per_host(context, hosts, partial(_preflight, adopting=adopting)), requirement=True
+    )
+    yield from virtual_ip_requirement(context)
     if prepare.install_docker:
-        found.append(Stage("docker", tuple(Placed(host.name, Docker()) for host in hosts)))
+        yield Stage("docker", on_each(names, Docker()))
     if adopting:
-        found += _adoption_stages(context, allow_collation_change=allow_collation_change)
-    found.append(
-        Stage("directories", tuple(p for host in hosts for p in _directory_resources(context, host)))
-    )
-    found.append(
-        Stage(
-            "docker restarts", tuple(p for host in hosts for p in _docker_lifecycle_resources(context, host))
-        )
-    )
+        yield from _adoption_stages(context, allow_collation_change=allow_collation_change)
+    yield Stage("directories", per_host(context, hosts, _directory_resources))
+    yield Stage("docker restarts", per_host(context, hosts, _docker_lifecycle_resources))
     if prepare.sysctls == "managed":
-        found.append(Stage("sysctls", tuple(p for host in hosts for p in _sysctl_resources(host))))
+        yield Stage("sysctls", per_host(context, hosts, _sysctl_resources))
     if prepare.clock == "managed":
-        found.append(Stage("clock", tuple(Placed(host.name, TimeService()) for host in hosts)))
+        yield Stage("clock", on_each(names, TimeService()))
     # Before step 02: the other hosts must admit a new host before it joins
     if prepare.firewall == "managed":
-        found.append(Stage("nftables", tuple(Placed(host.name, Nftables()) for host in hosts)))
-    found.append(Stage("firewall", tuple(p for host in hosts for p in _firewall_resources(context, host))))
-    admissions = NoAccidentalAdmission(context, adopting=adopting)
-    found.append(Stage("access", (Placed(CLUSTER, admissions),), requirement=True))
-    return found
+        yield Stage("nftables", on_each(names, Nftables()))
+    yield Stage("firewall", per_host(context, hosts, _firewall_resources))
+    yield Stage("access", on_cluster(NoAccidentalAdmission(context, adopting=adopting)), requirement=True)
 
 
-def _adoption_stages(context: Context, *, allow_collation_change: bool) -> Sequence[Stage]:
+def _preflight(context: Context, host: Host, *, adopting: bool) -> list[Resource]:
+    return [Preflight(context, host, host_requirements(context, host), adopting=adopting)]
+
+
+def _adoption_stages(context: Context, *, allow_collation_change: bool) -> Iterator[Stage]:
     """Check the new image and save the existing configuration, before anything else is changed.
 
     Only the image itself can report its collations, so one host gets it here instead of in step 02.
@@ -94,15 +86,14 @@ def _adoption_stages(context: Context, *, allow_collation_change: bool) -> Seque
     first = context.inventory.first_db.name
     image = checked_patroni_image(context)
     rollout = ImageCheckedRollout(context, image, allow_collation_change=allow_collation_change)
-    copies = tuple(
-        Placed(host.name, SavedOriginalConfiguration(context, host.name, container))
-        for host in context.inventory.hosts
-        for container in main_containers(context.inventory, host.name).names
-    )
-    return (
-        Stage("image", (Placed(CONTROLLER, Images(PATRONI, [image], [first])),)),
-        Stage("original configuration", copies, ImageCheckedFirst(rollout, first)),
-    )
+    copies = per_host(context, context.inventory.hosts, _configuration_copies)
+    yield Stage("image", on_controller(Images(PATRONI, [image], [first])))
+    yield Stage("original configuration", copies, ImageCheckedFirst(rollout, first))
+
+
+def _configuration_copies(context: Context, host: Host) -> list[Resource]:
+    containers = main_containers(context.inventory, host.name).names
+    return [SavedOriginalConfiguration(context, host.name, container) for container in containers]
 
 
 def host_requirements(context: Context, host: Host) -> HostRequirements:
@@ -163,7 +154,7 @@ def _proxy_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
     )
 
 
-def _directory_resources(context: Context, host: Host) -> list[Placed]:
+def _directory_resources(context: Context, host: Host) -> list[Resource]:
     paths = host_paths(context)
     resources: list[Resource] = [
         Directory(paths.base),
@@ -187,10 +178,10 @@ def _directory_resources(context: Context, host: Host) -> list[Placed]:
         for path in (paths.haproxy_dir, paths.pgbouncer_dir):
             resources += [Directory(path), Directory(f"{path}/{TLS_DIRECTORY}", owner=OWNER, mode=0o700)]
     resources.append(ServiceFilesOwner(context, host.name))
-    return [Placed(host.name, resource) for resource in resources]
+    return resources
 
 
-def _docker_lifecycle_resources(context: Context, host: Host) -> list[Placed]:
+def _docker_lifecycle_resources(context: Context, host: Host) -> list[Resource]:
     """Return the resources that keep containers running while Docker restarts, and stop them in order at shutdown.
 
     The shutdown unit is installed even if kbpg does not manage daemon.json, which may enable live-restore anyway.
@@ -211,10 +202,10 @@ def _docker_lifecycle_resources(context: Context, host: Host) -> list[Placed]:
     ]
     if context.inventory.prepare.live_restore == "managed":
         resources.append(LiveRestore(paths.live_restore_state_file))
-    return [Placed(host.name, resource) for resource in resources]
+    return resources
 
 
-def _sysctl_resources(host: Host) -> list[Placed]:
+def _sysctl_resources(context: Context, host: Host) -> list[Resource]:
     settings = system.DB_HOST_SYSCTLS if host.role == "db" else system.COMMON_SYSCTLS
     fact = system.sysctl_fact(settings)
     file = File(
@@ -222,26 +213,22 @@ def _sysctl_resources(host: Host) -> list[Placed]:
         lambda facts: system.render_sysctl_file(settings, facts.get(fact, host.name)),
         sources=[(host.name, fact)],
     )
-    resources = (Directory(str(PurePosixPath(system.SYSCTL_FILE).parent)), file, system.Sysctls(settings))
-    return [Placed(host.name, resource) for resource in resources]
+    return [Directory(str(PurePosixPath(system.SYSCTL_FILE).parent)), file, system.Sysctls(settings)]
 
 
-def _firewall_resources(context: Context, host: Host) -> list[Placed]:
+def _firewall_resources(context: Context, host: Host) -> list[Resource]:
     """Return the rules, then their file and the unit that loads it at boot; with `off`, their removal.
 
     The order matters: rules must not be loaded at the next boot until they are known not to block SSH.
     """
     inventory = context.inventory
     path = firewall.rules_path(inventory)
-    resources: list[Resource]
-    if inventory.prepare.firewall == "managed":
-        content = firewall.render_rules_file(inventory, host)
-        resources = [
-            FirewallRules(firewall.port_rules(inventory, host), content),
-            File(path, content, mode=0o600),
-            SystemdUnit(FIREWALL_UNIT, firewall.render_unit_file(inventory)),
-        ]
-    else:
+    if inventory.prepare.firewall != "managed":
         # The unit first: stopping it would remove the rules, and starting it again would bring them back
-        resources = [SystemdUnit(FIREWALL_UNIT), FirewallRules(), File(path, b"", absent=lambda _: True)]
-    return [Placed(host.name, resource) for resource in resources]
+        return [SystemdUnit(FIREWALL_UNIT), FirewallRules(), File(path, b"", absent=lambda _: True)]
+    content = firewall.render_rules_file(inventory, host)
+    return [
+        FirewallRules(firewall.port_rules(inventory, host), content),
+        File(path, content, mode=0o600),
+        SystemdUnit(FIREWALL_UNIT, firewall.render_unit_file(inventory)),
+    ]

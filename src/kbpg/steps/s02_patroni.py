@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Rollout, Stage, Step, on_each
+from kbpg.engine.model import Placed, Resource, Rollout, Stage, Step, on_each
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.patches import timer_patches
 from kbpg.services.layout import OWNER, PATRONI, REPLICATION_USER, REWIND_USER, host_paths
@@ -17,11 +17,11 @@ from kbpg.services.standby_site import first_site_config
 from kbpg.services.temp_files import initial_temp_file_limit
 from kbpg.services.templates import render
 from kbpg.steps import access, consensus
-from kbpg.steps.hooks import InstallHooks
-from kbpg.steps.images import checked_patroni_image, patroni_image
+from kbpg.steps.hooks import InstallHooks, capability_stages
+from kbpg.steps.images import checked_patroni_image, patroni_image, patroni_image_hosts
 from kbpg.steps.node import (
     cluster_healthy_probe,
-    early_reload_resource,
+    early_reload_resources,
     patroni_container_resources,
     patroni_file_resources,
 )
@@ -47,6 +47,7 @@ from kbpg.steps.resources.identity import (
     restore_source_identifier,
 )
 from kbpg.steps.resources.image import Images
+from kbpg.steps.resources.image_build import ImageSpec
 from kbpg.steps.resources.image_rollout import ImageCheckedRollout, NoObsoleteLibraries
 from kbpg.steps.resources.locales import ImageLocales, required_locales
 from kbpg.steps.resources.new_servers import HaproxyNewServers
@@ -68,6 +69,7 @@ from kbpg.steps.resources.shrinking_pools import ShrunkPools
 from kbpg.steps.resources.versions import RecordedVersions, VersionsRecordedBeforeUpdate
 from kbpg.steps.s03_haproxy import reload_haproxy_config
 from kbpg.steps.selection import StageId, select_stages
+from kbpg.steps.stage_list import on_cluster, on_controller, on_host, per_host, stage_list
 
 SETTINGS_STAGES = (
     StageId.POOLS,
@@ -79,124 +81,123 @@ SETTINGS_STAGES = (
 prevents from starting gets the corrected one."""
 
 
+@stage_list
 def stages(
     context: Context,
     *,
     adopting: bool = False,
     allow_collation_change: bool = False,
     first_data: Sequence[Stage] = (),
-) -> Sequence[Stage]:
+) -> Iterator[Stage]:
     """The stages in `first_data` fill the first node's data directory, in place of initdb."""
-    names = context.db_names
-    config = DynamicConfig(context)
-    node = NodeFact(context.inventory.ports.patroni)
     image = checked_patroni_image(context)
-    needed = required_locales(context.inventory)
     rollout = ImageCheckedRollout(
         context, image, adopting=adopting, allow_collation_change=allow_collation_change
     )
-    # The repository host needs the image in step 07, and it is cheaper to transfer it now
-    keepers = [host.name] if (host := context.inventory.repository_host) and host.name not in names else []
-    return (
-        Stage("not paused", on_each(names, NotPausedIfResumable(context)), requirement=True),
-        Stage(StageId.NO_REBUILD_LEFT, on_each(names, NoUnfinishedRaftRebuild(context)), requirement=True),
-        Stage(StageId.REPLICAS, on_each(names, NotBlockedByPreRestoreData(context)), requirement=True),
-        Stage(StageId.RAFT_PASSWORD, on_each(names, SameRaftPassword(context)), requirement=True),
-        *(
-            stage
-            for hooks in context.capabilities.hooks(InstallHooks)
-            for stage in hooks.node_requirements(context)
-        ),
-        *([] if adopting else [Stage("startup parameters", (Placed(CLUSTER, StartupParameters(context)),))]),
-        Stage(StageId.IMAGE, (Placed(CONTROLLER, Images(PATRONI, [image], [*names, *keepers])),)),
-        *(
-            [Stage("locales", (Placed(names[0], ImageLocales(image.name, image.inputs, needed)),))]
-            if needed
-            else ()
-        ),
-        *access.stages_before_nodes(context, adopting=adopting),
-        *consensus.stages_before_nodes(context, adopting=adopting),
-        *first_data,
-        *(_adoption_stages(context, rollout) if adopting else _managed_node_stages(context, rollout)),
-        *consensus.restart_stages(context),
-        Stage(StageId.CLUSTER_HEALTHY, (Placed(CLUSTER, cluster_healthy_probe(context)),)),
-        Stage(StageId.IDENTITY, on_each(names, RecordedSystemIdentifier(context, node))),
-        Stage(
-            "finish bootstrap",
-            (Placed(context.inventory.first_db.name, RemovedFile(_bootstrap_file(context).path)),),
-        ),
-        *consensus.stages_after_nodes(context),
-        *access.stages_after_nodes(context),
-        # Before any stage that logs in
-        Stage(StageId.SUPERUSER, (Placed(CLUSTER, SuperuserAccess(context)),)),
-        *(
-            stage
-            for hooks in context.capabilities.hooks(InstallHooks)
-            for stage in hooks.cleanup_stages(context)
-        ),
-        access.locked_roles_stage(context),
-        Stage(StageId.CONFIGURATION, (Placed(CLUSTER, config),)),
-        Stage(
-            StageId.RESTARTS,
-            on_each(names, PendingRestart(context)),
-            RestartOrder(context, config=config),
-        ),
-        Stage(StageId.ROLES, tuple(Placed(CLUSTER, role) for role in _patroni_roles(context))),
-        Stage("rewind", (Placed(CLUSTER, RewindPrivileges(context, REWIND_USER)),)),
-        Stage("former scripts", on_each(names, RemovedFormerScripts(host_paths(context).patroni_dir))),
-        Stage("versions", (Placed(CLUSTER, RecordedVersions(context)),)),
+    yield from _requirements(context)
+    if not adopting:
+        yield Stage("startup parameters", on_cluster(StartupParameters(context)))
+    yield from _image_stages(context, image)
+    yield from access.stages_before_nodes(context, adopting=adopting)
+    yield from consensus.stages_before_nodes(context, adopting=adopting)
+    yield from first_data
+    if adopting:
+        yield from _adoption_stages(context, rollout)
+    else:
+        yield from _managed_node_stages(context, rollout)
+    yield from consensus.restart_stages(context)
+    yield from _formed_cluster_stages(context)
+    yield from consensus.stages_after_nodes(context)
+    yield from access.stages_after_nodes(context)
+    yield from _configuration_stages(context)
+    yield Stage(
+        "former scripts", on_each(context.db_names, RemovedFormerScripts(host_paths(context).patroni_dir))
     )
+    yield Stage("versions", on_cluster(RecordedVersions(context)))
 
 
-def _managed_node_stages(context: Context, rollout: Rollout) -> Sequence[Stage]:
-    """Return the stages that create or update the nodes of a cluster that kbpg manages."""
+def _requirements(context: Context) -> Iterator[Stage]:
+    names = context.db_names
+    yield Stage("not paused", on_each(names, NotPausedIfResumable(context)), requirement=True)
+    yield Stage(StageId.NO_REBUILD_LEFT, on_each(names, NoUnfinishedRaftRebuild(context)), requirement=True)
+    yield Stage(StageId.REPLICAS, on_each(names, NotBlockedByPreRestoreData(context)), requirement=True)
+    yield Stage(StageId.RAFT_PASSWORD, on_each(names, SameRaftPassword(context)), requirement=True)
+    yield from capability_stages(context, lambda hooks: hooks.node_requirements)
+
+
+def _image_stages(context: Context, image: ImageSpec) -> Iterator[Stage]:
+    """Build the image, transfer it to the hosts, and check that it has the inventory's locales."""
+    names = patroni_image_hosts(context)  # cheaper in one transfer than with a second one in step 07
+    yield Stage(StageId.IMAGE, on_controller(Images(PATRONI, [image], names)))
+    if locales := required_locales(context.inventory):
+        yield Stage("locales", on_host(names[0], ImageLocales(image.name, image.inputs, locales)))
+
+
+def _managed_node_stages(context: Context, rollout: Rollout) -> Iterator[Stage]:
+    """Create or update the nodes of a cluster that kbpg manages."""
     hosts = context.db_hosts
     reload = partial(reload_haproxy_config, context)
-    files = tuple(Placed(host.name, file) for host in hosts for file in patroni_file_resources(context, host))
     pools = tuple(Placed(host.name, ShrunkPools(context, host)) for host in context.inventory.proxies)
-    nodes = tuple(p for host in hosts for p in patroni_container_resources(context, host))
     logins = (*_replication_roles(context), RewindPrivileges(context, REWIND_USER))
-    return (
-        Stage("certificate names", on_each(context.proxy_names, HaproxyServerNames(context, reload))),
-        Stage("new servers", on_each(context.proxy_names, HaproxyNewServers(context, reload))),
-        Stage(StageId.POOLS, pools),
-        Stage(StageId.FILES, files),
-        Stage("ownership record", tuple(Placed(host.name, HostClaim(context)) for host in hosts)),
-        Stage("bootstrap", (Placed(context.inventory.first_db.name, _bootstrap_file(context)),)),
-        Stage("previous versions", (Placed(CLUSTER, VersionsRecordedBeforeUpdate(context)),)),
-        Stage("libraries", (Placed(CLUSTER, NoObsoleteLibraries(context, patroni_image(context))),)),
-        Stage("reload before restart", tuple(early_reload_resource(context, host) for host in hosts)),
-        Stage("replication logins", tuple(Placed(CLUSTER, EarlyRepair(each)) for each in logins)),
-        Stage(StageId.NODES, nodes, rollout),
-    )
+    yield Stage("certificate names", on_each(context.proxy_names, HaproxyServerNames(context, reload)))
+    yield Stage("new servers", on_each(context.proxy_names, HaproxyNewServers(context, reload)))
+    yield Stage(StageId.POOLS, pools)
+    yield Stage(StageId.FILES, per_host(context, hosts, patroni_file_resources))
+    yield Stage("ownership record", on_each(context.db_names, HostClaim(context)))
+    yield Stage("bootstrap", on_host(context.inventory.first_db.name, _bootstrap_file(context)))
+    yield Stage("previous versions", on_cluster(VersionsRecordedBeforeUpdate(context)))
+    yield Stage("libraries", on_cluster(NoObsoleteLibraries(context, patroni_image(context))))
+    yield Stage("reload before restart", per_host(context, hosts, early_reload_resources))
+    yield Stage("replication logins", on_cluster(*map(EarlyRepair, logins)))
+    yield Stage(StageId.NODES, per_host(context, hosts, patroni_container_resources), rollout)
 
 
-def _adoption_stages(context: Context, rollout: Rollout) -> Sequence[Stage]:
-    """Return the stages that adopt the nodes of a verified existing cluster (docs/adopting.md).
+def _adoption_stages(context: Context, rollout: Rollout) -> Iterator[Stage]:
+    """Adopt the nodes of a verified existing cluster (docs/adopting.md).
 
     The roles come first, because a replaced node logs in with the passwords from the credentials file. Only then are
-    the hosts recorded. A host's files are written when its turn comes, since the old container may mount them.
+    the hosts recorded.
     """
     hosts = context.inventory.db
-    credentials = context.credentials
-    roles = [*_patroni_roles(context), Role(context, credentials.app_user, credentials.app_password)]
+    names = [host.name for host in hosts]
+    application = Role(context, context.credentials.app_user, context.credentials.app_password)
+    yield Stage("existing roles", on_cluster(*_patroni_roles(context), application))
+    yield Stage("pg_rewind privileges", on_cluster(RewindPrivileges(context, REWIND_USER)))
+    yield Stage("switchover", on_cluster(SwitchoverPrerequisites(context)))
+    yield Stage("adopt", on_each(names, AdoptedClusterRecord(context)))
+    yield Stage(StageId.NODES, per_host(context, hosts, _adopted_node_resources), rollout)
+    yield Stage("finish adoption", on_each(names, AdoptionDone(context)))
 
-    def node_resources(host: Host) -> list[Placed]:
-        before = [NoOtherPatroniFiles(context), *patroni_file_resources(context, host)]
-        return [*(Placed(host.name, each) for each in before), *patroni_container_resources(context, host)]
 
-    return (
-        Stage("existing roles", tuple(Placed(CLUSTER, role) for role in roles)),
-        Stage("pg_rewind privileges", (Placed(CLUSTER, RewindPrivileges(context, REWIND_USER)),)),
-        Stage("switchover", (Placed(CLUSTER, SwitchoverPrerequisites(context)),)),
-        Stage("adopt", tuple(Placed(host.name, AdoptedClusterRecord(context)) for host in hosts)),
-        Stage(
-            StageId.NODES,
-            tuple(p for host in hosts for p in node_resources(host)),
-            rollout,
-        ),
-        Stage("finish adoption", tuple(Placed(host.name, AdoptionDone(context)) for host in hosts)),
-    )
+def _adopted_node_resources(context: Context, host: Host) -> list[Resource]:
+    """A host's files are written when its turn comes, since the old container may mount them."""
+    return [
+        NoOtherPatroniFiles(context),
+        *patroni_file_resources(context, host),
+        *patroni_container_resources(context, host),
+    ]
+
+
+def _formed_cluster_stages(context: Context) -> Iterator[Stage]:
+    """Wait for a healthy cluster, record its identity, and make a second initdb impossible."""
+    node = NodeFact(context.inventory.ports.patroni)
+    first = context.inventory.first_db.name
+    yield Stage(StageId.CLUSTER_HEALTHY, on_cluster(cluster_healthy_probe(context)))
+    yield Stage(StageId.IDENTITY, on_each(context.db_names, RecordedSystemIdentifier(context, node)))
+    yield Stage("finish bootstrap", on_host(first, RemovedFile(_bootstrap_file(context).path)))
+
+
+def _configuration_stages(context: Context) -> Iterator[Stage]:
+    """Configure the running cluster. The superuser comes first, because the other stages log in with it."""
+    config = DynamicConfig(context)
+    restarts = on_each(context.db_names, PendingRestart(context))
+    yield Stage(StageId.SUPERUSER, on_cluster(SuperuserAccess(context)))
+    yield from capability_stages(context, lambda hooks: hooks.cleanup_stages)
+    yield access.locked_roles_stage(context)
+    yield Stage(StageId.CONFIGURATION, on_cluster(config))
+    yield Stage(StageId.RESTARTS, restarts, RestartOrder(context, config=config))
+    yield Stage(StageId.ROLES, on_cluster(*_patroni_roles(context)))
+    yield Stage("rewind", on_cluster(RewindPrivileges(context, REWIND_USER)))
 
 
 def _bootstrap_file(context: Context) -> File:
@@ -260,13 +261,13 @@ def _replication_roles(context: Context) -> list[Role]:
     ]
 
 
-def settings_stages(context: Context) -> Sequence[Stage]:
-    """Return the stages for an existing cluster. Its images are not rebuilt, so they must support the timers."""
-    needed = [not_paused_stage(context), *select_stages(stages(context), SETTINGS_STAGES)]
-    if not timer_patches(context.inventory, context.inventory.timers):
-        return needed
-    taken = on_each(context.db_names, TimersSupported(context))
-    return [Stage("timers", taken, requirement=True), *needed]
+@stage_list
+def settings_stages(context: Context) -> Iterator[Stage]:
+    """The stages for an existing cluster. Its images are not rebuilt, so they must support the timers."""
+    if timer_patches(context.inventory, context.inventory.timers):
+        yield Stage("timers", on_each(context.db_names, TimersSupported(context)), requirement=True)
+    yield not_paused_stage(context)
+    yield from select_stages(stages(context), SETTINGS_STAGES)
 
 
 SETTINGS_STEP = Step(

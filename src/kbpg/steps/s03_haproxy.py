@@ -4,28 +4,28 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator
 from functools import partial
 
 from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.client_pause import pause_proxy_clients
 from kbpg.cluster.pooler_route import await_local_routes
 from kbpg.common.errors import HostError, LockLost
+from kbpg.common.local import load_host_script
 from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import (
-    CONTROLLER,
     Change,
     Impact,
     Interruption,
-    Placed,
+    Resource,
     Runtime,
     Stage,
     StartFailed,
     State,
 )
-from kbpg.engine.transport.trust import OLD_SUFFIX
+from kbpg.engine.transport.trust import TlsState
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.rules.proxy_limits import haproxy_memory_limit
 from kbpg.inventory.types import LOOPBACK
@@ -53,6 +53,7 @@ from kbpg.steps.resources.container import (
 from kbpg.steps.resources.image import Images
 from kbpg.steps.resources.probe import Probe
 from kbpg.steps.resources.rolling import OneProxyAtATime
+from kbpg.steps.stage_list import on_controller, per_host, probes, stage_list
 
 HEALTH_CHECKS_DONE = CheckedFact()
 ROUTE_DEADLINE = 30.0
@@ -67,11 +68,6 @@ HEALTH = DockerHealthCheck(
     'echo "show info" | socat -t 2 - UNIX-CONNECT:/run/haproxy/admin.sock | grep -q "^Name: HAProxy"'
 )
 """Checks that the running worker responds on its socket, not that it has found a primary."""
-UP = "2"
-"""srv_op_state (HAProxy's management guide, "show servers state")."""
-SAVE_SERVER_STATE = 'cd /run/haproxy && echo "show servers state" | socat -t 2 - ./admin.sock >servers.state;'
-"""Passes the server states to the new worker. Otherwise it considers all servers up until its first health checks,
-and makes writes wait."""
 CONFIGURATION = "/etc/haproxy/haproxy.cfg"
 """The path in the container."""
 SCRIPTS = (
@@ -84,40 +80,19 @@ SCRIPTS = (
     "session_loss.lua",
 )
 """Loaded from the same directory as the configuration."""
-RENAME_SERVERS = (
-    """ awk 'NR == FNR { if ($1 == "server") { split($3, at, ":"); gsub(/\\047/, "", $2);"""
-    f""" if ($2 !~ /\\{OLD_SUFFIX}$/) name[at[1]] = $2 }} next }}"""
-    f""" $5 in name {{ old = $4 ~ /\\{OLD_SUFFIX}$/; $4 = name[$5] (old ? "{OLD_SUFFIX}" : "") }} {{ print }}'"""
-    f" {CONFIGURATION} servers.state >servers.named && mv servers.named servers.state;"
-)
-"""A worker looks up server states by name, so update the names of renamed db hosts, matching them by address."""
-DUPLICATE_SERVER_STATE = (
-    f" sed -i -E 's/^([0-9]+ [^ ]+ [0-9]+ [^ ]+)( .*)$/&\\n\\1{OLD_SUFFIX}\\2/' servers.state;"
-)
-"""During a TLS change, copies each server's state to its duplicate that is checked in the old mode."""
-EXIT_UNLESS_PRIMARY_UP = (
-    f""" awk '$2 == "primary" {{ if ($4 ~ /\\{OLD_SUFFIX}$/) old = 1; else if ($6 == {UP}) up = 1 }}"""
-    """ END { exit !(old && !up) }' servers.state && rm servers.state && exit;"""
-)
-"""While nodes are checked in both TLS modes, skips the reload until one is up in the new mode; else none would be."""
-RELOAD = " echo reload | socat -t 15 - ./master.sock; rm -f servers.state"
-"""The master replies `Success=1` once the new worker runs, or with the reason why it kept the old one."""
+RELOAD_SCRIPT = load_host_script("reload-haproxy.sh")
 
 
-def stages(context: Context) -> Sequence[Stage]:
+@stage_list
+def stages(context: Context) -> Iterator[Stage]:
     names = context.proxy_names
-    return (
-        Stage("images", (Placed(CONTROLLER, Images("proxies", proxy_images(context), names)),)),
-        Stage(
-            "nodes",
-            tuple(p for host in context.inventory.proxies for p in _haproxy_resources(context, host)),
-            OneProxyAtATime(partial(primary_route_probe, context)),
-        ),
-        Stage("routes", tuple(Placed(name, primary_route_probe(context, name)) for name in names)),
-    )
+    rollout = OneProxyAtATime(partial(primary_route_probe, context))
+    yield Stage("images", on_controller(Images("proxies", proxy_images(context), names)))
+    yield Stage("nodes", per_host(context, context.inventory.proxies, _haproxy_resources), rollout)
+    yield Stage("routes", probes(context, names, primary_route_probe))
 
 
-def _haproxy_resources(context: Context, host: Host) -> list[Placed]:
+def _haproxy_resources(context: Context, host: Host) -> list[Resource]:
     paths = host_paths(context)
     text = render(
         "haproxy/haproxy.cfg.j2",
@@ -142,7 +117,7 @@ def _haproxy_resources(context: Context, host: Host) -> list[Placed]:
     container = HaproxyContainer(spec, PROXY_CONTAINERS, config)
     limit = MemoryLimit(spec, PROXY_CONTAINERS)
     loaded = LoadedConfiguration(config, PROXY_CONTAINERS, partial(reload_haproxy_config, context), files)
-    return [Placed(host.name, resource) for resource in (*files, container, limit, loaded)]
+    return [*files, container, limit, loaded]
 
 
 def _routing_map(context: Context) -> dict[str, bytes]:
@@ -173,25 +148,14 @@ class HaproxyContainer(Container):
 
 def _container_spec(context: Context) -> ContainerSpec:
     image = haproxy_image(context)
+    supervisor = ("bash", f"/etc/haproxy/{SUPERVISOR.name}")
+    liveness_check = ("UNIX-CONNECT:/run/haproxy/admin.sock", r"show version\n")
+    haproxy = ("haproxy", "-W", "-db", "-S", "/run/haproxy/master.sock,mode,600", "-f", CONFIGURATION)
     return ContainerSpec(
         name=HAPROXY,
         image=image.name,
         inputs=image.inputs,
-        command=(
-            *(
-                "bash",
-                f"/etc/haproxy/{SUPERVISOR.name}",
-                "UNIX-CONNECT:/run/haproxy/admin.sock",
-                r"show version\n",
-            ),
-            "haproxy",
-            "-W",
-            "-db",
-            "-S",
-            "/run/haproxy/master.sock,mode,600",
-            "-f",
-            CONFIGURATION,
-        ),
+        command=(*supervisor, *liveness_check, *haproxy),
         mounts=(f"{host_paths(context).haproxy_dir}:/etc/haproxy:ro",),
         stop_timeout=STOP_TIMEOUT,
         restart_for=SUPERVISOR.revision,
@@ -220,19 +184,25 @@ def _validate_config(context: Context, runtime: Runtime, content: bytes) -> None
     image = haproxy_image(context)
     running = runtime.facts.get(PROXY_CONTAINERS).get(HAPROXY)
     spec = _container_spec(context)
-    beside = running is not None and spec.actual_state(running) == spec.expected_state()
+    is_up_to_date = running is not None and spec.actual_state(running) == spec.expected_state()
     files = f"--volume={host_paths(context).haproxy_dir}:/etc/haproxy:ro"
-    apart = ["docker", "run", "--interactive", *ONE_OFF_OPTIONS, files, image.name]
-    argv = ["docker", "exec", "--interactive", HAPROXY] if beside else apart
+    temporary = ["docker", "run", "--interactive", *ONE_OFF_OPTIONS, files, image.name]
+    argv = ["docker", "exec", "--interactive", HAPROXY] if is_up_to_date else temporary
     output = runtime.host.run([*argv, "haproxy", "-c", "-f", "/dev/stdin"], stdin=content, check=False)
     if not output.ok:
         lines = (output.stdout + output.stderr).strip().splitlines()[-8:]
         raise StartFailed("HAProxy rejected the new configuration", detail=lines)
 
 
-def _reload_command(context: Context, anyway: bool) -> list[str]:
-    both = DUPLICATE_SERVER_STATE if context.tls.between else "" if anyway else EXIT_UNLESS_PRIMARY_UP
-    return ["docker", "exec", HAPROXY, "sh", "-c", SAVE_SERVER_STATE + RENAME_SERVERS + both + RELOAD]
+def _reload_command(tls: TlsState, *, force: bool) -> list[str]:
+    """With `force`, the reload does not wait for a primary that is up in the new TLS mode."""
+    if tls.between:
+        mode = "duplicate"
+    elif force:
+        mode = "now"
+    else:
+        mode = "when-ready"
+    return ["docker", "exec", HAPROXY, "sh", "-c", RELOAD_SCRIPT, "sh", "/run/haproxy", CONFIGURATION, mode]
 
 
 def reload_haproxy_config(context: Context, runtime: Runtime) -> None:
@@ -244,10 +214,10 @@ def reload_haproxy_config(context: Context, runtime: Runtime) -> None:
     Raises `HostError` if the local PgBouncer fails to reconnect: once the marker is written, nothing would move
     its connections. A failure on another proxy is only reported, since a proxy does not depend on the others.
     """
-    ends = time.monotonic() + RELOAD_DEADLINE
+    deadline = time.monotonic() + RELOAD_DEADLINE
     for _ in Poll(math.inf, 0.2):
-        late = time.monotonic() > ends
-        output = runtime.host.run(_reload_command(context, anyway=late), check=False, timeout=30.0)
+        late = time.monotonic() > deadline
+        output = runtime.host.run(_reload_command(context.tls, force=late), check=False, timeout=30.0)
         if "Success=1" in output.stdout:
             break
         if late or "Success=0" in output.stdout:
@@ -262,15 +232,15 @@ def reload_haproxy_config(context: Context, runtime: Runtime) -> None:
 
 def _reconnect_pgbouncer(context: Context, runtime: Runtime, name: str) -> None:
     """Reconnect the PgBouncer on `name` if it uses this site's HAProxy. For errors, see `reload_haproxy_config`."""
-    mine = name == runtime.place
+    is_local = name == runtime.place
     try:
         pooler_reconnect.reconnect_servers(
-            context, runtime.hosts[name], through=LOOPBACK if mine else runtime.host.address
+            context, runtime.hosts[name], through=LOOPBACK if is_local else runtime.host.address
         )
     except HostError as error:
         if pgbouncer.has_invalid_certificate(error):
             return
-        if mine or isinstance(error, LockLost):
+        if is_local or isinstance(error, LockLost):
             raise
         runtime.report(
             f"{error.message}; its connections through {runtime.place} remain on the old HAProxy worker"
@@ -296,7 +266,7 @@ def primary_route_probe(context: Context, proxy: str) -> Probe:
     def read_state(facts: Facts) -> State:
         return {"writable": bool(facts.get(fact, proxy)[0][0])}
 
-    name = f"port {login.port} leads to the leader"
+    name = f"port {login.port} routes to the primary"
     evidence = partial(read_log_tail, name=HAPROXY)
     return _PrimaryRouteProbe(
         name,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 
@@ -14,12 +14,10 @@ from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
 from kbpg.engine.model import (
-    CLUSTER,
-    CONTROLLER,
     Change,
     Impact,
     Interruption,
-    Placed,
+    Resource,
     Runtime,
     Stage,
     StartFailed,
@@ -66,6 +64,7 @@ from kbpg.steps.resources.rolling import OneProxyAtATime
 from kbpg.steps.resources.shrinking_pools import PgBouncerIni
 from kbpg.steps.resources.userlist import AuthUserEntry, UserlistVerifiers, render_auth_user_line
 from kbpg.steps.selection import StageId
+from kbpg.steps.stage_list import on_cluster, on_controller, per_host, probes, stage_list
 
 QUERY_DEADLINE = 30.0
 """Seconds for a newly started PgBouncer to serve a query."""
@@ -79,25 +78,19 @@ GSSENC_REQUEST = r"\0000\0000\0000\0010\0004\0322\0026\0060"
 and logs nothing. An SSLRequest would log a failed TLS handshake at every check."""
 
 
-def stages(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
+@stage_list
+def stages(context: Context, *, adopting: bool = False) -> Iterator[Stage]:
     names = context.proxy_names
     role = Role(context, POOLER_ROLE, context.credentials.pgbouncer_password)
-    return (
-        Stage(StageId.ROLE, (Placed(CLUSTER, role),)),
-        Stage("auth query", (Placed(CLUSTER, AuthQuery(context)),)),
-        Stage("images", (Placed(CONTROLLER, Images("proxies", proxy_images(context), names)),)),
-        Stage(
-            StageId.NODES,
-            tuple(
-                p for host in context.inventory.proxies for p in _pgbouncer_resources(context, host, adopting)
-            ),
-            OneProxyAtATime(partial(pgbouncer_query_probe, context)),
-        ),
-        Stage(
-            StageId.TEST_QUERY, tuple(Placed(name, pgbouncer_query_probe(context, name)) for name in names)
-        ),
-        *keepalived.stages(context),
+    pgbouncers = per_host(
+        context, context.inventory.proxies, partial(_pgbouncer_resources, adopting=adopting)
     )
+    yield Stage(StageId.ROLE, on_cluster(role))
+    yield Stage("auth query", on_cluster(AuthQuery(context)))
+    yield Stage("images", on_controller(Images("proxies", proxy_images(context), names)))
+    yield Stage(StageId.NODES, pgbouncers, OneProxyAtATime(partial(pgbouncer_query_probe, context)))
+    yield Stage(StageId.TEST_QUERY, probes(context, names, pgbouncer_query_probe))
+    yield from keepalived.stages(context)
 
 
 def userlist_stage(context: Context) -> Stage:
@@ -105,7 +98,7 @@ def userlist_stage(context: Context) -> Stage:
     return Stage("logins", on_each(context.proxy_names, UserlistVerifiers(context)))
 
 
-def _pgbouncer_resources(context: Context, host: Host, adopting: bool) -> list[Placed]:
+def _pgbouncer_resources(context: Context, host: Host, *, adopting: bool) -> list[Resource]:
     directory = ConfigDirectory(context, host, PGBOUNCER, host_paths(context).pgbouncer_dir, Impact.RELOAD)
     fallback = render("pgbouncer/fallback.ini.j2", inventory=context.inventory, host=host)
     check = None if adopting else _validate_config  # it needs kbpg's own container
@@ -127,9 +120,7 @@ def _pgbouncer_resources(context: Context, host: Host, adopting: bool) -> list[P
     container = PgBouncerContainer(spec, PROXY_CONTAINERS, config)
     limit = MemoryLimit(spec, PROXY_CONTAINERS)
     loaded = LoadedConfiguration(config, PROXY_CONTAINERS, partial(_reload_pgbouncer, context), files)
-    return [
-        Placed(host.name, r) for r in (*files, container, limit, loaded, NoLeftoverPgBouncerPause(context))
-    ]
+    return [*files, container, limit, loaded, NoLeftoverPgBouncerPause(context)]
 
 
 class PgBouncerContainer(Container):
@@ -364,7 +355,7 @@ def pgbouncer_query_probe(context: Context, proxy: str) -> Probe:
             facts.get(source, proxy)  # raises `NotKnown` without a response
         return {"responding": facts.get(fact, proxy) == ((1,),)}
 
-    name = f"port {login.port} answers"
+    name = f"port {login.port} serves queries"
     evidence = partial(read_log_tail, name=PGBOUNCER)
     return Probe(
         name,

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from kbpg.credentials.scram import is_verifier
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.engine.model import CLUSTER, Placed, Resource, Stage, State, on_each
+from kbpg.engine.model import Placed, Resource, Stage, State, on_each
 from kbpg.inventory.access_rules import has_group_lines
 from kbpg.inventory.model import Inventory, OwnDatabase
 from kbpg.services.sql_facts import RowsFact
-from kbpg.steps.hooks import InstallHooks
+from kbpg.steps.hooks import capability_stages
 from kbpg.steps.resources.databases import (
     VECTOR_DISTANCE_QUERY,
     Database,
@@ -38,6 +38,7 @@ from kbpg.steps.resources.roles import (
 )
 from kbpg.steps.s04_pgbouncer import userlist_stage
 from kbpg.steps.selection import StageId
+from kbpg.steps.stage_list import on_cluster, probes, stage_list
 
 # --- The inventory's databases and roles ---
 
@@ -46,25 +47,25 @@ def role_password_requirements(context: Context) -> Iterator[Stage]:
     """Yield the check, run in step 00, that no password is generated for a role that already has one."""
     known = [PasswordKnown(context, name) for name in context.inventory.login_roles]
     if known:
-        yield Stage("role passwords", _place_on_cluster(known), requirement=True)
+        yield Stage("role passwords", on_cluster(*known), requirement=True)
 
 
 def role_stages(context: Context) -> Iterator[Stage]:
     own = context.inventory.roles
     application = context.inventory.cluster.app_user
     others = [role for role in own if role.name != application]
-    roles = Stage(StageId.ROLES, _place_on_cluster([ManagedRole(context, role) for role in others]))
+    roles = Stage(StageId.ROLES, on_cluster(*[ManagedRole(context, role) for role in others]))
     login_follows_groups = bool(others) and has_group_lines(context.inventory)
     if login_follows_groups:
-        yield Stage("new roles", _place_on_cluster([RoleBeforeMemberships(context, role) for role in others]))
+        yield Stage("new roles", on_cluster(*[RoleBeforeMemberships(context, role) for role in others]))
     elif others:
         yield roles
     if not context.inventory.has_metrics_role:
-        yield Stage("remove unused roles", _place_on_cluster([NoMetricsRole(context)]))
+        yield Stage("remove unused roles", on_cluster(NoMetricsRole(context)))
     # Memberships granted manually to the application's role are kept, unless its entry has `member_of`
     members = [role for role in own if role.name != application or "member_of" in role.model_fields_set]
     if members:
-        yield Stage("memberships", _place_on_cluster([Membership(context, role) for role in members]))
+        yield Stage("memberships", on_cluster(*[Membership(context, role) for role in members]))
     if login_follows_groups:
         yield roles
     found = {name: role_settings(context, name) for name in (application, *(role.name for role in others))}
@@ -72,7 +73,7 @@ def role_stages(context: Context) -> Iterator[Stage]:
         SessionDefaults(context, "ROLE", name, settings) for name, settings in found.items() if settings
     ]
     if limited:
-        yield Stage("role settings", _place_on_cluster(limited))
+        yield Stage("role settings", on_cluster(*limited))
 
 
 def application_role(context: Context) -> Resource:
@@ -87,7 +88,7 @@ def application_role(context: Context) -> Resource:
 def database_stages(context: Context) -> Iterator[Stage]:
     """Yield the stages for the databases, their schemas and extensions, and privileges."""
     inventory = context.inventory
-    yield Stage("databases", _place_on_cluster([Database(context, each) for each in inventory.all_databases]))
+    yield Stage("databases", on_cluster(*[Database(context, each) for each in inventory.all_databases]))
     # For `kbpg queries` and other readers; it covers the statements of all databases
     counted = Extension(context, OwnDatabase(name="postgres"), "pg_stat_statements", None)
     inside: list[Resource] = [PublicPrivileges(context, "postgres"), counted]
@@ -101,14 +102,14 @@ def database_stages(context: Context) -> Iterator[Stage]:
             Extension(context, each, name, inventory.versions.pgvector if name == "vector" else None)
             for name in _extensions_to_create(inventory, each)
         ]
-    yield Stage("schemas and extensions", _place_on_cluster(inside))
-    yield Stage("grants", _place_on_cluster(list(_grant_resources(context))))
+    yield Stage("schemas and extensions", on_cluster(*inside))
+    yield Stage("grants", on_cluster(*_grant_resources(context)))
     settled = [
         SessionDefaults(context, "DATABASE", e.name, e.settings) for e in inventory.databases if e.settings
     ]
     if settled:
-        yield Stage("database settings", _place_on_cluster(settled))
-    yield Stage("not in the inventory", _place_on_cluster([UnmanagedObjects(context)]))
+        yield Stage("database settings", on_cluster(*settled))
+    yield Stage("not in the inventory", on_cluster(UnmanagedObjects(context)))
 
 
 def _schemas_to_create(inventory: Inventory, database: OwnDatabase) -> list[str]:
@@ -150,10 +151,6 @@ def _grant_resources(context: Context) -> Iterator[Resource]:
                 yield DatabaseGrant(context, role.name, database, kind)
 
 
-def _place_on_cluster(resources: Sequence[Resource]) -> tuple[Placed, ...]:
-    return tuple(Placed(CLUSTER, resource) for resource in resources)
-
-
 # --- Stages and pgvector probes ---
 
 
@@ -163,32 +160,20 @@ QUERY_DEADLINE = 30.0
 """Seconds for a query as the application to return; a new pool has to log in first."""
 
 
-def stages(context: Context) -> Sequence[Stage]:
-    return (
-        Stage(StageId.ROLE, (Placed(CLUSTER, application_role(context)),)),
-        *role_stages(context),
-        Stage("access rules", _place_on_cluster([RuleMarkers(context)])),
-        userlist_stage(context),
-        *_server_connection_stages(context),
-        *database_stages(context),
-        *(
-            stage
-            for hooks in context.capabilities.hooks(InstallHooks)
-            for stage in hooks.database_stages(context)
-        ),
-        Stage("recorded passwords", on_each(context.topology.current, NoPasswordsInStatStatements(context))),
-        Stage(
-            "every node",
-            tuple(Placed(name, pgvector_version_probe(context, name)) for name in context.topology.current),
-        ),
-        Stage("vector query", vector_query_probes(context)),
-    )
-
-
-def _server_connection_stages(context: Context) -> Iterator[Stage]:
-    """Yield the stage that follows both pg_hba.conf and the memberships, to which its lines may refer."""
-    if context.inventory.access.pg_hba:
+@stage_list
+def stages(context: Context) -> Iterator[Stage]:
+    nodes = context.topology.current
+    yield Stage(StageId.ROLE, on_cluster(application_role(context)))
+    yield from role_stages(context)
+    yield Stage("access rules", on_cluster(RuleMarkers(context)))
+    yield userlist_stage(context)
+    if context.inventory.access.pg_hba:  # after the memberships, to which its lines may refer
         yield Stage("server connections", on_each(context.proxy_names, NoRejectedServerConnections(context)))
+    yield from database_stages(context)
+    yield from capability_stages(context, lambda hooks: hooks.database_stages)
+    yield Stage("recorded passwords", on_each(nodes, NoPasswordsInStatStatements(context)))
+    yield Stage("every node", probes(context, nodes, pgvector_version_probe))
+    yield Stage("vector query", vector_query_probes(context))
 
 
 def pgvector_version_probe(context: Context, host: str) -> Probe:
@@ -209,7 +194,7 @@ def vector_query_probes(context: Context) -> tuple[Placed, ...]:
     """Return a probe for each proxy, or none if the application's password is unknown."""
     if is_verifier(context.credentials.app_password):
         return ()
-    return tuple(Placed(name, _vector_query_probe(context, name)) for name in context.proxy_names)
+    return probes(context, context.proxy_names, _vector_query_probe)
 
 
 def _vector_query_probe(context: Context, proxy: str) -> Probe:

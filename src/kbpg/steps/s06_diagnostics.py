@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from kbpg.cluster.assessment import rules
@@ -11,9 +11,10 @@ from kbpg.cluster.assessment.queries import AssessmentQueries, PostgresFact
 from kbpg.cluster.assessment.verdict import assess
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore, NotKnown
-from kbpg.engine.model import CLUSTER, Placed, Stage, State
+from kbpg.engine.model import CLUSTER, Stage, State
 from kbpg.engine.transport.sql import PING
 from kbpg.inventory.document import version_tuple
+from kbpg.inventory.hosts import Host
 from kbpg.inventory.rules.versions import FIXED_HNSW
 from kbpg.inventory.types import POOLER_ROLE, read_only_database_name
 from kbpg.services import patroni
@@ -25,6 +26,7 @@ from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.steps.resources.probe import Probe
 from kbpg.steps.s03_haproxy import primary_route_probe
 from kbpg.steps.s05_pgvector import pgvector_version_probe, vector_query_probes
+from kbpg.steps.stage_list import on_cluster, per_host, probes
 
 SETTLE_DEADLINE = 30.0
 """Seconds for the cluster to settle after a change, such as for a replica to catch up or a node's view to refresh."""
@@ -32,27 +34,24 @@ SETTLE_DEADLINE = 30.0
 
 def stages(context: Context) -> Sequence[Stage]:
     """Return a single stage, so that all checks run in parallel."""
-    cluster = [
+    checks = on_cluster(
         _primary_agreement_probe(context),
         _replication_probe(context),
         _scram_passwords_probe(context),
         _safety_settings_probe(context),
-    ]
-    nodes = [
-        Placed(name, check(context, name))
-        for name in context.db_names
-        for check, names in (
-            (_quorum_probe, context.topology.voters),
-            (pgvector_version_probe, context.topology.current),
-        )
-        if name in names
-    ]
-    proxies = [
-        *(Placed(name, primary_route_probe(context, name)) for name in context.proxy_names),
-        *vector_query_probes(context),
-        *(Placed(name, _read_only_query_probe(context, name)) for name in context.proxy_names),
-    ]
-    return (Stage("checks", (*(Placed(CLUSTER, check) for check in cluster), *nodes, *proxies)),)
+    )
+    checks += per_host(context, context.db_hosts, _node_probes)
+    checks += probes(context, context.proxy_names, primary_route_probe)
+    checks += vector_query_probes(context)
+    checks += probes(context, context.proxy_names, _read_only_query_probe)
+    return [Stage("checks", checks)]
+
+
+def _node_probes(context: Context, host: Host) -> Iterator[Probe]:
+    if host.name in context.topology.voters:
+        yield _quorum_probe(context, host.name)
+    if host.name in context.topology.current:
+        yield pgvector_version_probe(context, host.name)
 
 
 def _describe_problems(
@@ -126,7 +125,7 @@ def _read_only_query_probe(context: Context, proxy: str) -> Probe:
     def read_state(facts: Facts) -> State:
         return {"responding": facts.get(fact, proxy) == ((1,),)}
 
-    name = f"{login.database} on port {login.port} answers"
+    name = f"{login.database} on port {login.port} serves queries"
     return Probe(name, {"responding": True}, read_state, [(proxy, fact)], deadline=SETTLE_DEADLINE)
 
 

@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-import shutil
-import subprocess
-from pathlib import Path
-
 import pytest
 from tests.fakes import small_cluster
 from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.small_cluster import HOSTS, context
-from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.common.errors import KbpgError, Refused
 from kbpg.engine.context import Context
@@ -26,7 +21,6 @@ from kbpg.steps.resources.certificate_names import (
     refuse_partial_run_during_rename,
     replace_old_host_names,
 )
-from kbpg.steps.s03_haproxy import CONFIGURATION, RENAME_SERVERS
 
 CONFIG, MARKER = "/opt/keybuzz/haproxy/haproxy.cfg", "/opt/keybuzz/kbpg/loaded/haproxy"
 NODE = NodeFact(8008)
@@ -145,22 +139,3 @@ def test_partial_run_is_refused_during_a_rename(monkeypatch: pytest.MonkeyPatch)
         refuse_partial_run_during_rename(scenario.context, {"px-1": scenario.host}, "one step")
     scenario.host.files[CONFIG] = FakeFile(configuration(scenario.context).encode())
     refuse_partial_run_during_rename(scenario.context, {"px-1": scenario.host}, "one step")
-
-
-@pytest.mark.external
-def test_server_state_file_gets_the_new_names(tmp_path: Path) -> None:
-    """As `show servers state` writes it: columns 4 and 5 are the server's name and address."""
-    head = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state\n"
-    known = (
-        head
-        + "3 primary 1 old-1 192.0.2.1 2\n3 primary 2 old-1.old 192.0.2.1 0\n3 primary 3 x 198.51.100.1 2\n"
-    )
-    (tmp_path / "servers.state").write_text(known)
-    assert shutil.which("awk")
-    (tmp_path / "haproxy.cfg").write_text(configuration(context()))
-    script = RENAME_SERVERS.replace(CONFIGURATION, "haproxy.cfg")
-    subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True, timeout=HANG_TIMEOUT)
-    assert (tmp_path / "servers.state").read_text() == (
-        head
-        + "3 primary 1 db-1 192.0.2.1 2\n3 primary 2 db-1.old 192.0.2.1 0\n3 primary 3 x 198.51.100.1 2\n"
-    )

@@ -260,7 +260,7 @@ WRONG: list[tuple[int, str, Callable[[Answers], object], str]] = [
     (6, "vector 0.8.1 here", rows("extensions", ()), 'not known yet: extension "vector" is not installed'),
     (5, "vector 0.8.1 here", rows("extensions", (("vector", "0.7.0"),)), "vector: 0.7.0 → 0.8.1"),
     (5, "vector 0.8.1 here", rows("extensions", ()), 'not known yet: extension "vector" is not installed'),
-    (4, "port 6432 answers", rows("answers", ((2,),)), "responding: False → True"),
+    (4, "port 6432 serves queries", rows("answers", ((2,),)), "responding: False → True"),
     (3, "port 5432", rows("route", ((False,),)), "writable: False → True"),
 ]
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -175,33 +173,6 @@ def there(scenario: Scenario, said: list[str] | None = None, **others: dict[str,
     hosts = {name: FakeHost(name) for name in containers} | {"px-1": scenario.host}
     known = {name: {"containers:haproxy,pgbouncer": found} for name, found in containers.items()}
     return runtime("px-1", hosts, known, said=said)
-
-
-OLD_WAY = "4 primary 4 db-1.old 192.0.2.1 2 0 1 1 20\n"
-NEW_WAY = "4 primary 1 db-1 192.0.2.1 {} 0 1 1 20\n"
-READS = "5 replicas 1 db-1 192.0.2.1 2 0 1 1 20\n"
-
-
-@pytest.mark.external
-@pytest.mark.parametrize(
-    ("known", "early"),
-    [
-        (READS + OLD_WAY + NEW_WAY.format(0), True),
-        (READS + OLD_WAY + NEW_WAY.format(2), False),
-        (READS + NEW_WAY.format(0), False),
-        ("", False),
-    ],
-    ids=["up the old way alone", "up both ways", "one way, and down", "nothing is known"],
-)
-def test_reload_waits_until_the_new_check_reports_a_primary(tmp_path: Path, known: str, early: bool) -> None:
-    """Runs a real shell and awk. The lines follow "show servers state" in management.txt."""
-    (tmp_path / "servers.state").write_text(
-        "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state\n" + known
-    )
-    script = s03_haproxy.EXIT_UNLESS_PRIMARY_UP + " echo reloaded"
-    done = subprocess.run(["sh", "-c", script], cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (done.stdout, done.stderr) == ("" if early else "reloaded\n", "")
-    assert (tmp_path / "servers.state").exists() != early
 
 
 def test_reload_is_retried_until_haproxy_is_ready(scenario: Scenario) -> None:

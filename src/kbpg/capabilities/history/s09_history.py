@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator
 from functools import partial
 
 from kbpg.capabilities.history.collector import (
@@ -15,7 +15,7 @@ from kbpg.capabilities.history.collector import (
 from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CONTROLLER, Change, Placed, Resource, Stage, State, on_each
+from kbpg.engine.model import Change, Placed, Resource, Stage, State, on_each
 from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.inventory.hosts import DbHost
 from kbpg.inventory.query_history import QueryHistory
@@ -47,6 +47,7 @@ from kbpg.steps.resources.container import (
 from kbpg.steps.resources.files import Directory
 from kbpg.steps.resources.image import Images
 from kbpg.steps.resources.probe import Probe
+from kbpg.steps.stage_list import on_controller, per_host, stage_list
 
 MEMORY = 384 << 20
 """Bytes for the collector, and for the requests that run in its container."""
@@ -54,27 +55,22 @@ STOP_TIMEOUT = 10
 CONNECT_DEADLINE = 60.0
 
 
-def stages(context: Context) -> Sequence[Stage]:
+@stage_list
+def stages(context: Context) -> Iterator[Stage]:
     """Without `query_history:`, the stages remove the collectors and the history."""
     section = context.inventory.query_history
     if section is None:
-        return [Stage("remove collectors", on_each(context.db_names, CollectorRemoved(context)))]
-    image = Images("history", [patroni_image(context)], context.db_names)
-    collectors = [
-        Placed(host.name, resource)
-        for host in context.db_hosts
-        for resource in _collector_resources(context, section, host)
-    ]
+        yield Stage("remove collectors", on_each(context.db_names, CollectorRemoved(context)))
+        return
+    yield Stage("image", on_controller(Images("history", [patroni_image(context)], context.db_names)))
+    yield Stage("collectors", per_host(context, context.db_hosts, partial(_collector_resources, section)))
     # The collectors' role reaches a delayed replica only after the delay
-    probes = [Placed(name, _connected_probe(name)) for name in context.topology.current]
-    return [
-        Stage("image", (Placed(CONTROLLER, image),)),
-        Stage("collectors", tuple(collectors)),
-        Stage("wait for samples", tuple(probes)),
-    ]
+    yield Stage(
+        "wait for samples", tuple(Placed(name, _connected_probe(name)) for name in context.topology.current)
+    )
 
 
-def _collector_resources(context: Context, section: QueryHistory, host: DbHost) -> list[Resource]:
+def _collector_resources(section: QueryHistory, context: Context, host: DbHost) -> list[Resource]:
     paths = host_paths(context)
     directory = ConfigDirectory(context, host, QUERY_HISTORY, paths.history_config_dir)
     contents = {

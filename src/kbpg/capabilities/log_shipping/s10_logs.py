@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
@@ -18,7 +18,6 @@ from kbpg.credentials.external_services import ExternalCertificates
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import (
-    CONTROLLER,
     Change,
     Placed,
     Requirement,
@@ -49,6 +48,7 @@ from kbpg.steps.resources.container import (
 from kbpg.steps.resources.files import Directory, File
 from kbpg.steps.resources.image import Images
 from kbpg.steps.resources.probe import Probe
+from kbpg.steps.stage_list import on_controller, stage_list
 
 MEMORY = 128 << 20
 STOP_TIMEOUT = 5
@@ -57,27 +57,28 @@ FIRST_ATTEMPT_DEADLINE = 180.0
 """Longer than all of the shipper's timeouts together."""
 
 
-def stages(context: Context) -> Sequence[Stage]:
+@stage_list
+def stages(context: Context) -> Iterator[Stage]:
     """Without `log_shipping:`, the stages remove what was installed earlier."""
     section = context.inventory.log_shipping
     hosts = context.host_names
     if section is None:
-        return (Stage("remove log shippers", on_each(hosts, _removal(context))),)
+        yield Stage("remove log shippers", on_each(hosts, _removal(context)))
+        return
     try:
         certificates = load_certificates(context.inventory, section)
     except CredentialsError as error:
-        return (Stage("certificates", (Placed(CONTROLLER, _UnusableCertificates(error)),), requirement=True),)
-    shippers = [
+        yield Stage("certificates", on_controller(_UnusableCertificates(error)), requirement=True)
+        return
+    shippers = tuple(
         Placed(host, resource)
         for host in hosts
         for resource in _shipper_resources(context, section, certificates, host)
-    ]
-    return (
-        Stage("image", (Placed(CONTROLLER, Images("log shipper", [log_shipper_image(context)], hosts)),)),
-        Stage("log shippers", tuple(shippers)),
-        Stage("first attempt", tuple(Placed(host, _first_attempt_probe(host)) for host in hosts)),
-        Stage("delivery", tuple(Placed(host, _delivery_note(host)) for host in hosts)),
     )
+    yield Stage("image", on_controller(Images("log shipper", [log_shipper_image(context)], hosts)))
+    yield Stage("log shippers", shippers)
+    yield Stage("first attempt", tuple(Placed(host, _first_attempt_probe(host)) for host in hosts))
+    yield Stage("delivery", tuple(Placed(host, _delivery_note(host)) for host in hosts))
 
 
 class _UnusableCertificates(Requirement):

@@ -13,7 +13,6 @@ from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown, RestFact
 from kbpg.engine.model import (
-    Placed,
     Resource,
 )
 from kbpg.engine.transport.trust import CERTIFICATE, KEY, TLS_DIRECTORY
@@ -172,13 +171,13 @@ def _connection_tls_options(context: Context, sslmode: str = "verify-full") -> s
     return f"sslmode={sslmode}&sslrootcert={CONTAINER_CONFIG_DIR}/{TLS_DIRECTORY}/{CA_FILE}"
 
 
-def exporter_directories(context: Context, host: Host) -> list[Placed]:
+def exporter_directories(context: Context, host: Host) -> list[Directory]:
     paths = host_paths(context)
     found = [Directory(paths.monitoring_dir), Directory(paths.textfile_metrics_dir)]
     for each in host_exporters(context, host):
         path = paths.monitoring_service_dir(each.container)
         found += [Directory(p, owner=each.user, mode=0o700) for p in (path, f"{path}/{TLS_DIRECTORY}")]
-    return [Placed(host.name, each) for each in found]
+    return found
 
 
 def exporter_resources(context: Context, host: Host, exporter: Exporter) -> list[Resource]:

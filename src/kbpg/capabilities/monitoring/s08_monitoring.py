@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator
 
 from kbpg.capabilities.monitoring import server_containers
 from kbpg.capabilities.monitoring.exporter_containers import (
@@ -15,31 +15,41 @@ from kbpg.capabilities.monitoring.exporter_containers import (
 )
 from kbpg.engine.context import Context
 from kbpg.engine.model import (
-    CONTROLLER,
-    Placed,
+    Resource,
     Stage,
     on_each,
 )
+from kbpg.inventory.hosts import Host
 from kbpg.steps.images import exporters_image
 from kbpg.steps.resources.image import Images
+from kbpg.steps.stage_list import on_controller, per_host, stage_list
 
 
-def stages(context: Context) -> Sequence[Stage]:
-    """Return the stages of step 08. Without `monitoring:`, they remove what was installed earlier."""
-    inventory = context.inventory
-    if inventory.monitoring is None:
-        gone = tuple(Placed(host.name, exporter_removal(context, host)) for host in context.hosts)
-        return (*server_containers.monitoring_server_stages(context), Stage("remove exporters", gone))
-    names = [host.name for host in context.hosts]
-    each = [(host, exporter) for host in context.hosts for exporter in host_exporters(context, host)]
-    directories = tuple(p for host in context.hosts for p in exporter_directories(context, host))
-    return (
-        Stage("image", (Placed(CONTROLLER, Images("exporters", [exporters_image(context)], names)),)),
-        Stage("directories", directories),
-        Stage(
-            "exporters", tuple(Placed(h.name, r) for h, e in each for r in exporter_resources(context, h, e))
-        ),
-        Stage("metrics", tuple(Placed(h.name, metrics_probe(h, e)) for h, e in each)),
-        *server_containers.monitoring_server_stages(context),
-        Stage("remove unused exporters", on_each(context.proxy_names, unused_exporter_removal(context))),
-    )
+@stage_list
+def stages(context: Context) -> Iterator[Stage]:
+    """Without `monitoring:`, the stages remove what was installed earlier."""
+    hosts = context.hosts
+    if context.inventory.monitoring is None:
+        yield from server_containers.monitoring_server_stages(context)
+        yield Stage("remove exporters", per_host(context, hosts, _exporter_removals))
+        return
+    image = Images("exporters", [exporters_image(context)], [host.name for host in hosts])
+    yield Stage("image", on_controller(image))
+    yield Stage("directories", per_host(context, hosts, exporter_directories))
+    yield Stage("exporters", per_host(context, hosts, _exporters))
+    yield Stage("metrics", per_host(context, hosts, _metrics_probes))
+    yield from server_containers.monitoring_server_stages(context)
+    yield Stage("remove unused exporters", on_each(context.proxy_names, unused_exporter_removal(context)))
+
+
+def _exporters(context: Context, host: Host) -> Iterator[Resource]:
+    for exporter in host_exporters(context, host):
+        yield from exporter_resources(context, host, exporter)
+
+
+def _metrics_probes(context: Context, host: Host) -> list[Resource]:
+    return [metrics_probe(host, exporter) for exporter in host_exporters(context, host)]
+
+
+def _exporter_removals(context: Context, host: Host) -> list[Resource]:
+    return [exporter_removal(context, host)]

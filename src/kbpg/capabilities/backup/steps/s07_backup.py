@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from kbpg.capabilities.backup.resources.initial_restore import (
@@ -28,8 +28,6 @@ from kbpg.capabilities.backup.steps.backup_containers import (
 from kbpg.engine.capability import Capabilities
 from kbpg.engine.context import Context
 from kbpg.engine.model import (
-    CLUSTER,
-    CONTROLLER,
     Placed,
     Stage,
     Step,
@@ -38,59 +36,58 @@ from kbpg.engine.model import (
 from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.services.layout import PGBACKREST
 from kbpg.steps import PATRONI, all_steps, s02_patroni
-from kbpg.steps.images import patroni_image
+from kbpg.steps.images import patroni_image, patroni_image_hosts
 from kbpg.steps.resources.identity import NoExistingCluster
 from kbpg.steps.resources.image import Images
 from kbpg.steps.selection import StageId, select_stages
+from kbpg.steps.stage_list import on_cluster, on_controller, per_host, stage_list
 
 
-def stages(context: Context) -> Sequence[Stage]:
-    """Return the stages of step 07. Without `backup:`, they remove the backup services but keep the backups."""
+@stage_list
+def stages(context: Context) -> Iterator[Stage]:
+    """Without `backup:`, the stages remove the backup services but keep the backups."""
+    backup = context.inventory.backup
+    if backup is None:
+        yield from _removal_stages(context)
+        return
+    repository_host = context.inventory.repository_host
+    order = LaggingRepositoriesStay(context, [each.type for each in backup.repositories])
+    image = Images("backup", [patroni_image(context)], patroni_image_hosts(context))
+    upload_scripts = per_host(context, context.db_hosts, lambda context, _: upload_script_resources(context))
+    yield from existing_backup_checks(context, repository_host)
+    yield Stage("repository order", on_cluster(order), requirement=True)
+    yield Stage(StageId.IMAGE, on_controller(image))
+    # Before the server changes its version: archive_command then takes over from the former agent (ADR 0046)
+    yield Stage("upload scripts", upload_scripts)
+    if repository_host:
+        same_version = on_cluster(VersionChangesEverywhere(context))
+        yield Stage("pgBackRest version on every host", same_version, requirement=True)
+        yield Stage(StageId.REPOSITORY, per_host(context, [repository_host], repository_server_resources))
+    if unused := _unused_combined_servers(context) + _unused_proxy_servers(context):
+        yield Stage("remove unused repository servers", unused)
+    yield Stage(StageId.BACKUP_AGENTS, per_host(context, context.db_hosts, agent_resources))
+    yield Stage("repositories", on_cluster(repositories_reachable_probe(context)))
+    yield from wal_stream.stages(context)
+
+
+def _removal_stages(context: Context) -> Iterator[Stage]:
+    names = [host.name for host in context.inventory.hosts]
+    services = on_each(names, BackupServicesRemoved(context))
+    yield from wal_stream.stages(context)
+    yield Stage("remove backup services", services + _unused_combined_servers(context))
+
+
+def _unused_proxy_servers(context: Context) -> tuple[Placed, ...]:
+    """Return the removal of the server from each dedicated proxy other than the repository host, if there is one."""
     inventory = context.inventory
-    if inventory.backup is None:
-        gone = tuple(Placed(host.name, BackupServicesRemoved(context)) for host in inventory.hosts)
-        gone += _unused_combined_servers(context)
-        return (*wal_stream.stages(context), Stage("remove backup services", gone))
-    keeper = inventory.repository_host
-    names = list(dict.fromkeys([*context.db_names, *([keeper.name] if keeper else [])]))
-    order = LaggingRepositoriesStay(context, [each.type for each in inventory.backup.repositories])
-    found = [
-        *existing_backup_checks(context, keeper),
-        Stage("repository order", (Placed(CLUSTER, order),), requirement=True),
-        Stage(StageId.IMAGE, (Placed(CONTROLLER, Images("backup", [patroni_image(context)], names)),)),
-        # Before the server changes its version: archive_command then takes over from the former agent (ADR 0046)
-        Stage(
-            "upload scripts",
-            tuple(
-                Placed(name, each) for name in context.db_names for each in upload_script_resources(context)
-            ),
-        ),
-    ]
-    if keeper:
-        everywhere = Placed(CLUSTER, VersionChangesEverywhere(context))
-        found.append(Stage("pgBackRest version on every host", (everywhere,), requirement=True))
-        found.append(
-            Stage(
-                StageId.REPOSITORY,
-                tuple(Placed(keeper.name, each) for each in repository_server_resources(context, keeper)),
-            )
-        )
-    unused = _unused_combined_servers(context) + tuple(
-        Placed(host.name, BackupServicesRemoved(context))
+    if not inventory.repository_host:
+        return ()
+    names = (
+        host.name
         for host in inventory.proxies
-        if keeper and host != keeper and not inventory.is_db(host.name)
+        if host != inventory.repository_host and not inventory.is_db(host.name)
     )
-    if unused:
-        found.append(Stage("remove unused repository servers", unused))
-    hosts = tuple(
-        Placed(host.name, each) for host in context.db_hosts for each in agent_resources(context, host)
-    )
-    return (
-        *found,
-        Stage(StageId.BACKUP_AGENTS, hosts),
-        Stage("repositories", (Placed(CLUSTER, repositories_reachable_probe(context)),)),
-        *wal_stream.stages(context),
-    )
+    return on_each(names, BackupServicesRemoved(context))
 
 
 def _unused_combined_servers(context: Context) -> tuple[Placed, ...]:
