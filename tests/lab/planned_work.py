@@ -110,7 +110,7 @@ def upgrade_first(lab, stack):
     lab.json("upgrade", *new_version(lab, stack).split())
 
 
-PLANNED_WORK = (
+RESTARTS = (
     Work("switchover", "switchover", keeps_cluster=True),
     Work("restart", "restart", keeps_cluster=True),
     Work("config-set", "config set", lambda lab, stack: "max_files_per_process=1100", keeps_cluster=True),
@@ -124,6 +124,8 @@ PLANNED_WORK = (
     Work("images-update", "images update", update_without_pull),
     Work("images-rollback", "images rollback", update_first),
     Work("maintenance", "maintenance run", open_image_window, refusal_code=3),
+)
+MOVES = (
     Work("move-data", "move-data", list_spare_volume),
     Work("remove-primary", "apply-all", unlist_primary),
     Work("remove-proxy", "apply-all", unlist_proxy, reconnecting=PROXIES[:1]),
@@ -132,8 +134,10 @@ PLANNED_WORK = (
     Work("upgrade", "upgrade", new_version, layout="backup"),
     Work("upgrade-undo", "upgrade undo", upgrade_first, layout="backup"),
 )
+"""Work that moves data, hosts, the consensus store or the version. It is slow, so it has its own shards."""
+PLANNED_WORK = RESTARTS + MOVES
 TESTED_ELSEWHERE = {
-    "credentials resume-rotation": "a refusal halfway prints it: tests/lab/long_transactions",
+    "credentials resume-rotation": "a refusal halfway prints it: tests/lab/long_transactions_moves",
     "diagnose repair": "it runs the steps, as apply-all does",
     "upgrade prepare": "it is the first part of upgrade",
     "site switchover": "it needs two sites: tests/lab/two_sites",

@@ -1,25 +1,17 @@
 """Planned work completes while job workers keep transactions of up to 12 s open, and no instant is quiet."""
 
-from contextlib import ExitStack
-
 import pytest
 from tests.lab.hints import Terminal
-from tests.lab.planned_work import PLANNED_WORK, long_transaction
-from tests.lab.traffic import WAIT_MARGIN, mixed_traffic
+from tests.lab.planned_work import RESTARTS, long_transaction
+from tests.lab.planned_work_checks import assert_completes_without_errors
+from tests.lab.traffic import mixed_traffic
 
 from kbpg.drills.soak.ledger import format_timestamp
-from kbpg.drills.workloads.impact import Impact
 
 
-@pytest.mark.parametrize("work", [each.param for each in PLANNED_WORK])
+@pytest.mark.parametrize("work", [each.param for each in RESTARTS])
 def test_it_completes_without_an_error_for_pooled_clients(cluster, work, speed_limit):
-    terminal = Terminal(cluster)
-    with ExitStack() as stack, mixed_traffic(cluster) as traffic:
-        terminal.run(work.command_line(cluster, stack))
-        seen = traffic.check(Impact.SESSIONS, work.reconnecting)
-    assert "terminating" not in terminal.output
-    if not work.reconnecting:
-        speed_limit(seen.longest_wait, seen.longest_transaction + WAIT_MARGIN)
+    assert_completes_without_errors(cluster, work, speed_limit)
 
 
 @pytest.mark.layout("backup")
