@@ -165,6 +165,16 @@ need_test_programs() {
     apt_install chromium || say "could not install chromium: the HTML report tests will be skipped"
 }
 
+# Install what the remaining tests need, because the release gate may not skip them.
+need_gate_programs() {
+    for program in zsh:zsh csh:csh fish:fish ksh:ksh php:php-cli strace:strace gpg:gnupg ss:iproute2; do
+        command -v "${program%:*}" > /dev/null 2>&1 && continue
+        say "installing ${program#*:}"
+        apt_install "${program#*:}" || die "could not install ${program#*:}"
+    done
+    need_postgresql 17 18
+}
+
 # Install packages without starting their services: invoke-rc.d consults this program, and exit code 101 forbids it.
 POLICY=/usr/sbin/policy-rc.d
 install_unstarted() {

@@ -42,7 +42,7 @@ jobs:
         run: |
           sudo /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y
           sudo apt-get install -y postgresql-13 postgresql-15-cron postgresql-16 postgresql-18
-      - run: sudo CI=1 script/test "$SHARD"
+      - run: sudo CI=1 script/test release "$SHARD"
         env:
           SHARD: ${{ matrix.shard }}
       - if: failure()

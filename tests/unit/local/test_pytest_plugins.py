@@ -62,6 +62,16 @@ def test_ordered_steps_stop_at_a_failure_and_resume_from_the_first(tmp_path: Pat
     assert "4 passed" in run(tmp_path, steps.format("pass"))[1]
 
 
+@pytest.mark.parametrize("workers", [(), ("-p", "xdist.plugin", "-n", "1")], ids=["alone", "xdist"])
+def test_strict_skips_fails_only_for_an_unexpected_reason(tmp_path: Path, workers: tuple[str, ...]) -> None:
+    expected = "def test_one(): pytest.skip('needs a user other than root')"
+    assert run(tmp_path, expected, "--strict-skips", *workers)[0] == 0
+    unexpected = "def test_one(): pytest.skip('needs a program')"
+    assert run(tmp_path, unexpected, *workers)[0] == 0
+    code, output = run(tmp_path, unexpected, "--strict-skips", *workers)
+    assert (code, "not an expected skip" in output) == (1, True)
+
+
 def test_speed_limits_apply_only_to_benchmark_runs(tmp_path: Path) -> None:
     source = "def test_slow(speed_limit): speed_limit(2, 1)\ndef test_other(): pass"
     assert "1 failed, 1 deselected" in run(tmp_path, source, "--benchmarks")[1]

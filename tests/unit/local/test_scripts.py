@@ -245,7 +245,7 @@ def checkout(machine: Machine) -> Machine:
     script.mkdir()
     shutil.copy(COMMON.with_name("test"), script)
     stubs = "make_venv() { :; }; need_docker() { :; }; need_test_programs() { :; }; need_postgresql() { :; }"
-    stubs += "; need_minio() { :; }; need_etcd() { :; }"
+    stubs += "; need_minio() { :; }; need_etcd() { :; }; need_gate_programs() { :; }"
     stubs += "; install_wheel() { :; }"
     (script / "_common.sh").write_text(f"{COMMON.read_text()}\n{stubs}\n")
     (script / "lint").symlink_to("../bin/lint")
@@ -306,6 +306,27 @@ def test_a_failed_shard_fails_the_gate_after_the_others_have_run(checkout: Machi
     outcomes = dict(line.split()[:2] for line in ran.said if line)
     assert (ran.code, outcomes["journey"], outcomes["docker"]) == (1, "FAILED", "passed")
     assert ran.called[-1].startswith("kbpg lab down")
+
+
+def test_the_gate_is_strict_about_skips_and_records_each_result(checkout: Machine) -> None:
+    checkout.has("pytest", 'case "$*" in *tls*) exit 1 ;; esac')
+    ran = script_test(checkout, "release tls journey")
+    assert [line.split()[-1] for line in ran.called if line.startswith("pytest")] == ["--strict-skips"] * 2
+    recorded = [line.split()[4:6] for line in ran.called if "_gate record" in line]
+    assert recorded == [["tls", "FAILED"], ["journey", "passed"]]
+
+
+@pytest.mark.parametrize("arguments", ["release tls -k renewal", "release journey --newest"])
+def test_the_gate_refuses_a_part_or_variant_of_a_shard(checkout: Machine, arguments: str) -> None:
+    ran = script_test(checkout, arguments)
+    assert (ran.code, ran.called) == (1, [])
+
+
+@pytest.mark.parametrize(("pending", "runs"), [("tls", 1), ("", 0)])
+def test_a_resumed_gate_runs_only_the_pending_shards(checkout: Machine, pending: str, runs: int) -> None:
+    checkout.has("python3", f'[ "$3" != pending ] || echo {pending}')
+    ran = script_test(checkout, "release --resume")
+    assert (ran.code, sum(line.startswith("pytest") for line in ran.called)) == (0, runs)
 
 
 def test_only_a_shard_has_a_time_limit_and_exceeding_it_is_no_failure(checkout: Machine) -> None:
