@@ -47,7 +47,7 @@ def lose_the_source(source, standby):
         for host in source.hosts:
             power("kill", host)
     print(refusal := standby.fails("site", "promote"))
-    assert "cannot tell" in refusal
+    assert "cannot determine" in refusal
     announced = datetime.fromisoformat(
         refusal.partition("last replayed commit: ")[2].partition(" UTC")[0] + "Z"
     )
@@ -77,7 +77,9 @@ def commits_only_in_the_archive(source, standby, repository=REPOSITORY_HOST):
 
 def promote_with_commits_only_in_the_archive(source, standby):
     with commits_only_in_the_archive(source, standby):
-        assert "cannot tell whether the archive has commits" in standby.fails("site", "promote", "--force")
+        assert "cannot determine whether the archive has commits" in standby.fails(
+            "site", "promote", "--force"
+        )
     standby.json("site", "promote", "--force")
     assert standby.one(standby.leader(), 5432, "select count(*) from archived") == 3
 

@@ -61,7 +61,7 @@ def decode(path: Path, data: bytes) -> bytes:
     plain = plain_path(path)
     if plain.is_file() and plain.read_bytes() != content:
         raise EncryptionError(
-            f"{plain}: differs from {path.name}, and kbpg cannot tell which is current",
+            f"{plain}: differs from {path.name}, and kbpg cannot determine which is current",
             hint=f"move the outdated one out of {path.parent}, then run kbpg credentials encrypt",
         )
     return content

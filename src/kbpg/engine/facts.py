@@ -194,7 +194,7 @@ class FactStore:
 
     def get(self, host: str, key: str) -> object:
         """Return a result. Raises `NotKnown` if the fact was not queried or its query failed."""
-        answer = self._answers.get(host, {}).get(key, NotKnown("was not asked"))
+        answer = self._answers.get(host, {}).get(key, NotKnown("was not queried"))
         if isinstance(answer, NotKnown):
             raise type(answer)(answer.reason)  # a new instance, because several threads may raise it
         return answer

@@ -55,7 +55,7 @@ class LateAnswers:
                 return
             if not pending:
                 break
-        self._give_up(pending, f"the slow host did not answer this within {limit:g} s")
+        self._give_up(pending, f"the slow host did not respond to this within {limit:g} s")
         for name in self.readers:
             self._record_slowness(name, overdue.get(name, ()), pending.get(name, ()))
 

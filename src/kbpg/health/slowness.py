@@ -43,7 +43,7 @@ class Slowness:
     """Only scripts and SQL were late, and the length of the scripts explains that."""
 
     def describe(self) -> str:
-        parts = [f"answered late, within {self.seconds:.0f} s: {', '.join(self.late)}"] if self.late else []
+        parts = [f"responded late, within {self.seconds:.0f} s: {', '.join(self.late)}"] if self.late else []
         parts += [f"not checked: {', '.join(self.unchecked)}"] if self.unchecked else []
         return "; ".join(parts)
 

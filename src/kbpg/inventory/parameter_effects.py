@@ -171,7 +171,7 @@ EFFECTS = {
         ("wal_sender_timeout", "wal_receiver_timeout"),
         Effect(
             _number(lambda seconds: seconds < 1, "ms"),
-            "replication cannot tell a lost connection from a slow one",
+            "replication cannot distinguish a lost connection from a slow one",
             _with_replicas,
         ),
     ),

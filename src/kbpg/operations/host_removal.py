@@ -208,7 +208,7 @@ class Removal:
             return [f"{host.unlisted.moved} no longer has the address {host.entry.address}"]
         if host.unlisted.loses_vote:
             return [
-                "it becomes replica-only: stop its Patroni, take away its vote, and start it again with its data",
+                "it becomes replica-only: stop its Patroni, remove its vote, and start it again with its data",
                 *["it is the primary: switch over first"] * (self.impact(host) is Impact.SWITCHOVER),
                 *["it is no longer listed under proxies: remove those containers"] * ("proxy" in roles),
             ]

@@ -211,7 +211,7 @@ class Consensus:
         }
 
     def _member_json(self, name: str, address: str) -> dict[str, Any]:
-        status = self.seen.get(name, "was not asked")
+        status = self.seen.get(name, "was not queried")
         if isinstance(status, str):
             return {"host": name, "address": address, "error": status}
         return {

@@ -301,6 +301,6 @@ class NoVote(Requirement):
         if not is_configured_as_voter(facts.get(self._config)) or PATRONI not in facts.get(DB_CONTAINERS):
             return []
         return [
-            "this host still has a vote, which only kbpg apply-all without --host takes away",
+            "this host still has a vote, which only kbpg apply-all without --host removes",
             "hint: if the cluster is down or being upgraded, keep the host's role for now",
         ]

@@ -270,7 +270,7 @@ def test_a_plain_file_next_to_the_encrypted_one(team, keys):
     PLAIN.write_bytes(run("age", "-d", "-i", keys / "bob", ENCRYPTED))
     assert "not encrypted" in team("show")
     PLAIN.write_text(PLAIN.read_text() + "# edited\n")
-    assert "cannot tell which is current" in team("show", code=2)
+    assert "cannot determine which is current" in team("show", code=2)
     team("encrypt", code=2)
     ENCRYPTED.rename("outdated")
     team("encrypt")

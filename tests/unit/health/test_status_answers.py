@@ -27,7 +27,7 @@ from kbpg.services.raft import POLL_INTERVAL
 
 SILENT = FactTimeout("no response within 2 s")
 REFUSED = NotKnown("no response from port 8008 (connection refused)")
-UNASKED = NotKnown("was not asked")
+UNASKED = NotKnown("was not queried")
 RAFT = [f"192.0.2.{number}:7000" for number in (1, 2, 3)]
 
 

@@ -163,7 +163,7 @@ def leave_restore(to):
 
 OBSTACLES = {
     "too little time": lambda cluster: setattr(cluster, "now", START + 2.5 * HOUR),
-    "asked to stop": lambda _: signal.raise_signal(signal.SIGTERM),
+    "a signal to stop": lambda _: signal.raise_signal(signal.SIGTERM),
     "haproxy.drain_timeout": lambda cluster: cluster.edit(
         SECTION, f"{SECTION}haproxy: {{drain_timeout: 7m}}\n"
     ),
@@ -185,7 +185,7 @@ def test_an_obstacle_stops_the_run_before_the_next_host(cluster, reason):
 
 
 def test_a_stop_before_the_host_has_returned_is_a_failure(cluster):
-    cluster.after_reboot = lambda: OBSTACLES["asked to stop"](cluster)
+    cluster.after_reboot = lambda: OBSTACLES["a signal to stop"](cluster)
     assert "db-2 has not returned from its reboot" in cluster.kbpg("maintenance run", code=1)
     assert cluster.findings() == ["maintenance-failed"]
 

@@ -45,7 +45,7 @@ def test_a_segment_that_cannot_be_fetched_is_named(standby):
 
 def test_without_the_agent_the_end_of_the_archive_is_unknown(standby):
     standby.agent = MagicMock(side_effect=HostError("db-1", "the backup agent was killed"))
-    assert "cannot tell" in replay.await_end_of_replay(standby).archive_problem
+    assert "cannot determine" in replay.await_end_of_replay(standby).archive_problem
 
 
 def test_without_the_agent_the_archive_is_replayed_all_the_same(standby):

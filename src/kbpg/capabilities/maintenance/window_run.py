@@ -137,7 +137,7 @@ class WindowRun:
 
     def heed_stop(self) -> None:
         if self.stop_requested:
-            raise Postponed("kbpg was asked to stop")
+            raise Postponed("kbpg received a signal to stop")
 
     def require_time(self) -> None:
         self.heed_stop()

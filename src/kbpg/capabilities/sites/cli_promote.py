@@ -115,7 +115,7 @@ def _confirm_promotion(
         )
     if not (force or promotion.will_fence_itself(other, state)):
         raise Refused(
-            f"cannot tell whether site {other.name} still accepts writes; nothing was changed",
+            f"cannot determine whether site {other.name} still accepts writes; nothing was changed",
             hint="power its db hosts off, or keep all clients from it; then add --force",
         )
     require_confirmation(options, console, f"promote site {own.name}?")

@@ -99,7 +99,7 @@ def _first_promotable(own: SiteCluster) -> str:
         if name in context.scope:
             return name
     raise Refused(
-        f"site {own.name} has lost every node that could lead it",
+        f"site {own.name} has lost every node that could become its leader",
         hint=f"give up its data with {own.command('destroy', '--with-data')}, then run {own.command('apply-all')}",
     )
 

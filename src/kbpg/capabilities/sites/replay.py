@@ -64,7 +64,7 @@ class Replayed:
         if self.missing_segment:
             return f"the archive has WAL up to {self.missing_segment}, which this site could not replay"
         if self.archive_errors:
-            return "cannot tell whether the archive has commits that this site lacks"
+            return "cannot determine whether the archive has commits that this site lacks"
         return None
 
     @property

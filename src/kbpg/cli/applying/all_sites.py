@@ -106,7 +106,7 @@ class AllSites:
             raise Refused(
                 f"nothing was changed: site {standby.name} must get the higher {', '.join(limits)} first",
                 detail=self._reasons(),
-                hint=f"to go on without it, edit the inventory and run {self.source.command('apply-all')}",
+                hint=f"to continue without that site, edit the inventory and run {self.source.command('apply-all')}",
             )
 
     def require_any(self) -> None:

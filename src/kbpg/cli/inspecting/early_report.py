@@ -44,7 +44,7 @@ class EarlyReport(Preparation):
             return
         self.has_logged_result = True
         self._log_awaited_hosts(
-            [name for name in first.awaited_hosts if name not in already_named], "answers from"
+            [name for name in first.awaited_hosts if name not in already_named], "responses from"
         )
         if first.verdict is ClusterVerdict.UNKNOWN and first.awaited_hosts:
             self._console.log_line("so far: unknown: no working primary has responded yet", Style.WARNING)

@@ -127,6 +127,8 @@ def format_repair_summary(attempts: Sequence[RepairAttempt], could_ask: bool) ->
     lines = [Line(f"{format_count(len(attempts), 'repair')}: {text}")]
     if not could_ask:
         lines.append(
-            Line("hint: no terminal to ask on; use --yes to repair without confirmation", Style.HINT)
+            Line(
+                "hint: cannot prompt without a terminal; use --yes to repair without confirmation", Style.HINT
+            )
         )
     return lines

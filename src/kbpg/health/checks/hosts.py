@@ -85,7 +85,7 @@ HOST_CHECKS = (
         "host-slow",
         "the host is slow",
         Severity.WARNING,
-        "it answers, but late: it may lack CPU time or disk bandwidth, and clients may be waiting too; whatever "
+        "it responds slowly: it may lack CPU time or disk bandwidth, and clients may be waiting too; whatever "
         "is listed as not checked may or may not be healthy",
         "vmstat 1 5",
         check_host_slow,

@@ -212,7 +212,7 @@ class WalSources:
                 continue
             if contains_named_segment(target, self.stanza, name):
                 return
-            errors.append("the file holds other WAL than its name says")
+            errors.append("the file's WAL does not match its name")
         raise AgentError(f"cannot read WAL segment {name}: {errors[0]}")
 
     def _fetch_newly_archived(self, name: str, target: Path) -> None:

@@ -235,7 +235,7 @@ def repositories_reachable_probe(context: Context) -> Probe:
     evidence = partial(_agent_log_lines, context)
     desired: State = {"repositories": "reachable"}
     return Probe(
-        "the repositories answer",
+        "the repositories are reachable",
         desired,
         read_state,
         sources,

@@ -206,7 +206,7 @@ def _promote_most_advanced(old: Runtime) -> None:
         return
     if unknown := [f"{name}: {why}" for name, why in positions.items() if not isinstance(why, WalPosition)]:
         raise Refused(
-            "cannot tell which replica of the old cluster has the latest commits",
+            "cannot determine which replica of the old cluster has the latest commits",
             detail=unknown,
             hint="repair that host, then run kbpg upgrade undo again",
         )
