@@ -28,6 +28,7 @@ from kbpg.services.layout import (
     host_paths,
 )
 from kbpg.services.patroni import (
+    SYNCHRONOUS_STATES,
     ConfigFact,
     NodeFact,
     StreamingReplica,
@@ -489,4 +490,4 @@ class SwitchoverPrerequisites(Resource):
         found = streaming_replicas(
             runtime.refresh_facts({leader: (self._node,)}), self._node, leader, self._context.db_names
         )
-        return any(each.sync_state in ("sync", "quorum") for each in found.values())
+        return any(each.sync_state in SYNCHRONOUS_STATES for each in found.values())
