@@ -125,7 +125,7 @@ COMMON_ALERTS = (
         30,
         WARNING,
         "max by (host) (kbpg_node_lock_waiters{$here}) >= 2",
-        "{{ $value }} sessions on {{ $labels.host }} have been waiting for locks for over 10 seconds",
+        "{{ $value }} statements on {{ $labels.host }} are over 10 seconds old and waiting for locks",
         "usually an open transaction, with a schema change waiting behind it",
         "kbpg diagnose names the blocking session",
     ),
