@@ -193,7 +193,7 @@ class Backup(Section):
     )
     stream_wal: bool = Field(
         False,
-        description="whether to stream WAL to the proxy with the repository of type host, so that at most 5 s of "
+        description="whether to stream WAL to the proxy with the repository of type host, so that fewer "
         "commits are lost if all db hosts are lost; that WAL is stored there unencrypted until it is archived",
     )
     from_replica: bool = Field(

@@ -48,7 +48,7 @@ def check_wal_stream(snapshot: Snapshot) -> Iterable[Observation]:
     safe = snapshot.on_primary(SafeFact(snapshot.context.superuser_login()))
     if safe and safe.streamed is None:
         yield Observation(keeper.name, f"{leader} is not streaming WAL to this host")
-    elif safe and safe.streamed and safe.streamed > wal_stream.MAX_STREAM_LOSS:
+    elif safe and safe.streamed and safe.streamed > wal_stream.LAG_THRESHOLD:
         yield Observation(keeper.name, f"the WAL stream is {safe.streamed:.0f} s behind")
 
 

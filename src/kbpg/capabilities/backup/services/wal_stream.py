@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 DIRECTORY = "stream"
 """Inside the repository, so that the repository server can serve it to a db host during a restore."""
-MAX_STREAM_LOSS = 5.0
-"""The most seconds of changes that are lost with all db hosts while WAL is streamed."""
+LAG_THRESHOLD = 5.0
+"""Seconds of lag above which `diagnose` reports the stream. Nothing enforces it: commits never wait."""
 
 
 def is_streaming_enabled(context: Context) -> bool:
