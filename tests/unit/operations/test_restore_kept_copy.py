@@ -107,6 +107,17 @@ def test_a_copy_from_before_a_promotion_is_kept_but_never_served(cluster, monkey
     assert cluster.jobs == ["restore", "restore"]
 
 
+def test_the_remedy_for_a_reused_timeline_restores_a_new_copy(cluster, monkeypatch):
+    monkeypatch.setattr(restore_undo, "hosts_with_placeholder", lambda runtime: [])
+    cluster.timeline = 2
+    with pytest.raises(Refused, match="would reuse timeline 2") as refusal:
+        run_restore(cluster)
+    assert "kbpg restore discard" in refusal.value.hint
+    assert restore_undo.discard_pre_restore_data(cluster.runtime()) == {"db-3": ["copy-restored"]}
+    cluster.timeline = 1  # so that the simulated copy's timeline is a new one
+    assert_next_restore_serves(cluster, reused=False)
+
+
 def test_a_copy_that_has_served_is_not_described_as_kept(cluster):
     error = fail_restore(cluster, function="_require_copy_has_leader_lock")
     assert error.detail == ("the restored data is live on db-3",)

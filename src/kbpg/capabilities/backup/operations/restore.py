@@ -117,7 +117,8 @@ def _prepare_copy_for_cutover(runtime: Runtime, change: Cutover) -> Cutover:
     if timeline <= change.timeline:
         raise Refused(
             f"the restored data would reuse timeline {timeline}: a timeline history file is missing",
-            hint="make sure that the repository is reachable (kbpg backup check), and run the command again",
+            hint="make sure that the repository is reachable (kbpg backup check). The copy keeps its timeline, "
+            "so remove it with kbpg restore discard, and then run the command again",
         )
     return replace(change, stage=CUTTING_OVER, new_timeline=timeline)
 
