@@ -173,6 +173,12 @@ need_gate_programs() {
         apt_install "${program#*:}" || die "could not install ${program#*:}"
     done
     need_postgresql 17 18
+    need_pgbouncer || say "could not compile PgBouncer: migration needs pgbouncer 1.24 or later on the PATH"
+    [ ! -e /usr/lib/postgresql/15/lib/pg_cron.so ] || return 0
+    # Under systemd, the server that comes with it would start at every boot
+    if has_systemd || ! (install_unstarted postgresql-15-cron); then
+        say "migration needs postgresql-15-cron: install it from Debian 12 or PGDG"
+    fi
 }
 
 # Install packages without starting their services: invoke-rc.d consults this program, and exit code 101 forbids it.
@@ -209,6 +215,13 @@ need_postgresql() {
     done
 }
 
+# unpack_debian_source PATH SHA256: download a source archive from Debian's pool, and unpack it here.
+unpack_debian_source() {
+    archive=$(apt-get indextargets --format "\$(REPO_URI)" 'Label: Debian' | head -n 1)
+    /usr/lib/apt/apt-helper -qq -o APT::Sandbox::User=root download-file "$archive$1" source.tar.gz "SHA256:$2" &&
+        tar -xzf source.tar.gz --strip-components=1
+}
+
 # Compile Debian's source of hypopg for the PostgreSQL in $1. conda-forge's headers expect xlocale.h.
 HYPOPG_SOURCE=pool/main/h/hypopg/hypopg_1.4.2.orig.tar.gz
 HYPOPG_SHA256=30596ca3d71b33af53326cdf27ed9fc794dc6db33864c531fde1e48c1bf7de7d
@@ -217,11 +230,25 @@ build_hypopg() (
     trap 'rm -rf "$scratch"' EXIT
     cd "$scratch" || exit
     echo '#include <locale.h>' > xlocale.h
-    archive=$(apt-get indextargets --format "\$(REPO_URI)" 'Label: Debian' | head -n 1)
-    /usr/lib/apt/apt-helper -qq -o APT::Sandbox::User=root download-file \
-        "$archive$HYPOPG_SOURCE" source.tar.gz "SHA256:$HYPOPG_SHA256" &&
-        tar -xzf source.tar.gz --strip-components=1 &&
+    unpack_debian_source $HYPOPG_SOURCE $HYPOPG_SHA256 &&
         make --silent install PG_CONFIG="$1/bin/pg_config" CC=gcc CFLAGS=-fPIC LDFLAGS= with_llvm=no
+)
+
+# Compile Debian 13's PgBouncer for tests/migration. Debian 12's is too old, and conda-forge has none.
+PGBOUNCER_SOURCE=pool/main/p/pgbouncer/pgbouncer_1.24.1.orig.tar.gz
+PGBOUNCER_SHA256=da72a3aba13072876d055a3e58dd4aba4a5de4ed6148e73033185245598fd3e0
+need_pgbouncer() (
+    program=/var/tmp/kbpg-pgbouncer-$(id -u)/pgbouncer
+    [ ! -x "$program" ] || exit 0
+    say "compiling PgBouncer"
+    scratch=$(mktemp -d) || exit
+    trap 'rm -rf "$scratch"' EXIT
+    cd "$scratch" || exit
+    apt_install libevent-dev pkg-config &&
+        unpack_debian_source $PGBOUNCER_SOURCE $PGBOUNCER_SHA256 &&
+        ./configure --quiet --without-cares --without-openssl > /dev/null &&
+        make --silent pgbouncer > /dev/null &&
+        install -D pgbouncer "$program"
 )
 
 # Install a PostgreSQL with pgvector for tests/unit/advice. conda-forge has no current pgvector for version 16.

@@ -41,7 +41,7 @@ jobs:
       - if: matrix.shard == 'migration'
         run: |
           sudo /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y
-          sudo apt-get install -y postgresql-13 postgresql-15-cron postgresql-16 postgresql-18
+          sudo apt-get install -y postgresql-13 postgresql-15-cron postgresql-16 postgresql-18 pgbouncer
       - run: sudo CI=1 script/test release "$SHARD"
         env:
           SHARD: ${{ matrix.shard }}

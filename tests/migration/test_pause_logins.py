@@ -1,5 +1,6 @@
 """A real PgBouncer in front of a local server: a pool needs another connection just as it is paused."""
 
+import os
 import re
 import select
 import shutil
@@ -54,7 +55,8 @@ def configuration(directory):
 
 
 def find_pgbouncer():
-    program = shutil.which("pgbouncer")
+    """The release gate installs the first location."""
+    program = shutil.which(f"/var/tmp/kbpg-pgbouncer-{os.geteuid()}/pgbouncer") or shutil.which("pgbouncer")
     if not program or int(re.search(rb" 1\.(\d+)", subprocess.check_output([program, "-V"]))[1]) < 24:
         pytest.skip("needs PgBouncer 1.24 or later")
     return program
