@@ -137,7 +137,7 @@ MOVES = (
 """Work that moves data, hosts, the consensus store or the version. It is slow, so it has its own shards."""
 PLANNED_WORK = RESTARTS + MOVES
 TESTED_ELSEWHERE = {
-    "credentials resume-rotation": "a refusal halfway prints it: tests/lab/long_transactions_moves",
+    "credentials resume-rotation": "a refusal halfway prints it: tests/lab/long_transactions_halfway",
     "diagnose repair": "it runs the steps, as apply-all does",
     "upgrade prepare": "it is the first part of upgrade",
     "site switchover": "it needs two sites: tests/lab/two_sites",
