@@ -11,8 +11,9 @@ from kbpg.drills.workloads.impact import Impact
 
 
 def assert_completes_without_errors(cluster, work, speed_limit):
+    """The drill database stays unless the next test reuses the cluster: an unfinished upgrade still replicates it."""
     terminal = Terminal(cluster)
-    with ExitStack() as stack, mixed_traffic(cluster) as traffic:
+    with ExitStack() as stack, mixed_traffic(cluster, drop_database=work.keeps_cluster) as traffic:
         terminal.run(work.command_line(cluster, stack))
         seen = traffic.check(Impact.SESSIONS, work.reconnecting)
     assert "terminating" not in terminal.output

@@ -87,7 +87,7 @@ def execute_on_primary(lab: Lab, name: str, *statements) -> None:
 
 
 @contextmanager
-def running_traffic(lab: Lab, mix: Mix) -> Iterator[Traffic]:
+def running_traffic(lab: Lab, mix: Mix, *, drop_database: bool = True) -> Iterator[Traffic]:
     """Enter the block once every client works. After an exception, the drill database is kept."""
     user = lab.credentials["POSTGRES_APP_USER"]
     execute_on_primary(lab, "postgres", *database.recreate_database(user))
@@ -99,13 +99,14 @@ def running_traffic(lab: Lab, mix: Mix) -> Iterator[Traffic]:
         yield traffic
     finally:
         traffic.clients.stop()
-    execute_on_primary(lab, "postgres", f"drop database {DRILL_DATABASE} with (force)")
+    if drop_database:
+        execute_on_primary(lab, "postgres", f"drop database {DRILL_DATABASE} with (force)")
 
 
 @contextmanager
-def mixed_traffic(lab: Lab, **mix) -> Iterator[Traffic]:
+def mixed_traffic(lab: Lab, *, drop_database: bool = True, **mix) -> Iterator[Traffic]:
     """Afterwards every client must work, and the rows must match the acknowledged commits. `mix` is as for `Mix`."""
-    with running_traffic(lab, Mix(**mix)) as traffic:
+    with running_traffic(lab, Mix(**mix), drop_database=drop_database) as traffic:
         assert not traffic.clients.skipped, traffic.clients.skipped
         yield traffic
         traffic.observe()
