@@ -39,6 +39,20 @@ def test_the_map_names_only_existing_shards(shards):
     [
         ("README.md", set()),
         ("src/kbpg/health/checks/certificates.py", {"journey", "health", "promises", "tls"}),
+        (
+            "templates/host/reload-haproxy.sh",
+            {
+                "journey",
+                "health",
+                "operations",
+                "install",
+                "standbys",
+                "takeover",
+                "tls",
+                "sessions",
+                "docker",
+            },
+        ),
         ("tests/lab/tls/test_tls_mode.py", {"tls"}),
         ("tests/lab/taking_over.py", {"takeover", "takeover_old"}),
         ("tests/lab/s3.py", {"backup", "observability", "restore", "size"}),
