@@ -1,4 +1,4 @@
-"""The vocabulary of a step: it yields its stages in order, and each stage says where its resources belong."""
+"""Helpers for writing a step: collect the stages that it yields, and place their resources on hosts."""
 
 from __future__ import annotations
 
