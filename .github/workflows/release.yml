@@ -35,7 +35,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
         with:
-          fetch-depth: 0 # the takeover shard installs older commits
+          fetch-depth: 0 # the takeover shards install older commits
           persist-credentials: false
       - uses: ./.github/actions/prepare-runner
       - if: matrix.shard == 'migration'
