@@ -1,7 +1,7 @@
 """The release gate's record: each shard's last result, so that the gate can run in parts and on several machines.
 
 Usage: _gate.py pending SHARD...
-       _gate.py record SHARD OUTCOME SECONDS
+       _gate.py record SHARD OUTCOME COMMIT SECONDS
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ def changed_code(commit: str) -> list[str]:
     return [file for file in changed_files(commit) if file != str(RECORD)]
 
 
-def record(shard: str, outcome: str, seconds: str) -> None:
-    if uncommitted := changed_code("HEAD"):
-        print(f"the result of {shard} is not recorded: {uncommitted[0]} is not committed", file=sys.stderr)
+def record(result: Result) -> None:
+    """Record a result, unless the code differs from the commit on which the run began."""
+    if changed := changed_code(result.commit):
+        print(f"{result.shard} is not recorded: {changed[0]} differs from {result.commit}", file=sys.stderr)
         return
-    commit = subprocess.check_output(["git", "rev-parse", "--short=8", "HEAD"], text=True).strip()
-    results = read_results() | {shard: Result(shard, outcome, commit, seconds)}
+    results = read_results() | {result.shard: result}
     rows = [Result._fields, *sorted(results.values())]
     RECORD.write_text("".join("\t".join(row) + "\n" for row in rows))
 
@@ -69,4 +69,4 @@ if __name__ == "__main__":
     if sys.argv[1] == "pending":
         print_pending(*sys.argv[2:])
     else:
-        record(*sys.argv[2:])
+        record(Result(*sys.argv[2:]))

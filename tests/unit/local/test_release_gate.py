@@ -4,7 +4,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from script._gate import RECORD, print_pending, record
+from script._gate import RECORD, Result, print_pending, record
 
 pytestmark = pytest.mark.external
 SHARDS = ("unit", "tls", "queries")
@@ -30,16 +30,20 @@ def pending(tmp_path, monkeypatch, capsys):
     return read
 
 
+def head():
+    return subprocess.check_output(["git", "rev-parse", "HEAD"], text=True).strip()
+
+
 def pass_all():
     for shard in SHARDS:
-        record(shard, "passed", "60")
+        record(Result(shard, "passed", head(), "60"))
 
 
 def test_only_the_last_result_counts(pending):
     assert pending() == list(SHARDS)
     pass_all()
     assert pending() == []
-    record("tls", "FAILED", "60")
+    record(Result("tls", "FAILED", head(), "60"))
     assert pending() == ["tls"]
 
 
@@ -52,7 +56,14 @@ def test_a_change_repeats_the_shards_that_it_selects(pending):
 def test_uncommitted_code_earns_no_pass(pending, capsys):
     Path("new.py").touch()
     pass_all()
-    assert "new.py is not committed" in capsys.readouterr().err
+    assert "new.py differs from" in capsys.readouterr().err
+    assert not RECORD.exists()
+
+
+def test_code_committed_during_the_run_earns_no_pass(pending):
+    tested = head()
+    commit("new.py")
+    record(Result("unit", "passed", tested, "60"))
     assert not RECORD.exists()
 
 
