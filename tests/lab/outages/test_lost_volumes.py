@@ -17,6 +17,8 @@ VOLUME = "/mnt/lost"
 def lab(cluster):
     cluster.everywhere(f"rm -rf {DISK}; mkdir {DISK}", cluster.db)
     yield cluster
+    # A running node would create files while its volume is being removed
+    cluster.everywhere("docker ps -aq | xargs -r docker rm -f", cluster.db)
     cluster.everywhere(
         f"touch /etc/fstab; sed -i /test-disk/d /etc/fstab; umount -l {VOLUME} /mnt/kbpg-*; rm -rf {DISK}",
         cluster.db,
