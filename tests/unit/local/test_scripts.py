@@ -240,7 +240,7 @@ def test_installed_programs_are_not_reinstalled(machine: Machine) -> None:
 
 @pytest.fixture
 def checkout(machine: Machine) -> Machine:
-    """A copy of script/test whose pytest, kbpg and lint are stubs."""
+    """A copy of script/test whose pytest, kbpg, git and lint are stubs."""
     script = machine.directory / "script"
     script.mkdir()
     shutil.copy(COMMON.with_name("test"), script)
@@ -256,6 +256,7 @@ def checkout(machine: Machine) -> Machine:
     (machine.directory / "tests").symlink_to(ROOT / "tests")
     for name in ("lint", "pytest", "kbpg", "python"):
         machine.has(name)
+    machine.has("git", "echo 0123abcd")
     for name in ("dirname", "ls", "cut", "uniq", "grep", "xargs", "echo", "date"):
         (machine.directory / "bin" / name).symlink_to(shutil.which(name))
     return machine
@@ -312,8 +313,8 @@ def test_the_gate_is_strict_about_skips_and_records_each_result(checkout: Machin
     checkout.has("pytest", 'case "$*" in *tls*) exit 1 ;; esac')
     ran = script_test(checkout, "release tls journey")
     assert [line.split()[-1] for line in ran.called if line.startswith("pytest")] == ["--strict-skips"] * 2
-    recorded = [line.split()[4:6] for line in ran.called if "_gate record" in line]
-    assert recorded == [["tls", "FAILED"], ["journey", "passed"]]
+    recorded = [line.split()[4:7] for line in ran.called if "_gate record" in line]
+    assert recorded == [["tls", "FAILED", "0123abcd"], ["journey", "passed", "0123abcd"]]
 
 
 @pytest.mark.parametrize("arguments", ["release tls -k renewal", "release journey --newest"])
