@@ -2,9 +2,18 @@
 
 import re
 
+from tests.lab.backups import until
 from tests.lab.harness import DB
 from tests.lab.load import writing
+from tests.lab.releases import extract_release, running_with
 from tests.lab.watching import watching
+
+
+def install_and_await_backup(cluster, commit, source, timeout):
+    extract_release(commit, source)
+    with running_with(source, cluster, "apply-all") as process:
+        assert process.wait(timeout) == 0
+    until(lambda: cluster.json("backup", "list")["backups"], 120, "the first backup")
 
 
 def take_over(cluster):

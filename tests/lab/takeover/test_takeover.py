@@ -1,7 +1,7 @@
 """A cluster that an earlier release installed is taken over while clients write."""
 
 import pytest
-from tests.lab.backups import PROXY, BackupCluster, until
+from tests.lab.backups import PROXY, BackupCluster
 from tests.lab.harness import DB
 from tests.lab.load import writing
 from tests.lab.releases import (
@@ -12,7 +12,11 @@ from tests.lab.releases import (
     use_base_image_with_ca_bundle,
 )
 from tests.lab.snapshots import as_earlier_releases_wrote
-from tests.lab.taking_over import assert_only_pgbouncers_restart_was_noticed, take_over
+from tests.lab.taking_over import (
+    assert_only_pgbouncers_restart_was_noticed,
+    install_and_await_backup,
+    take_over,
+)
 
 
 @pytest.fixture
@@ -42,11 +46,8 @@ def test_format_5_stays_on_raft_keeps_its_backups_and_migrates_to_etcd(bare, tmp
     bare.edit(failover="fast")
     bare.set("cluster", failsafe_mode=True)
     use_base_image_with_ca_bundle(bare)
-    extract_release(FORMAT_5, tmp_path)
-    with running_with(tmp_path, bare, "apply-all") as process:
-        assert process.wait(900) == 0
+    install_and_await_backup(bare, FORMAT_5, tmp_path, timeout=900)
     assert bare.sh(DB[0], "docker exec patroni pgbackrest version").split()[1] == "2.55.1"
-    until(lambda: bare.json("backup", "list")["backups"], 120, "the first backup")
     bare.sql("select pg_sleep(1)")  # pgBackRest records whole seconds
     table = bare.create_table(1)
     target = bare.now()

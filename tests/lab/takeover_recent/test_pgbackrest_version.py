@@ -1,9 +1,10 @@
 """WAL is archived at every point of a change of pgBackRest's version, with a repository on a proxy."""
 
 import pytest
-from tests.lab.backups import REPOSITORY_HOST, BackupCluster, until
+from tests.lab.backups import REPOSITORY_HOST, BackupCluster
 from tests.lab.load import writing
-from tests.lab.releases import FORMAT_5, extract_release, running_with, use_base_image_with_ca_bundle
+from tests.lab.releases import FORMAT_5, use_base_image_with_ca_bundle
+from tests.lab.taking_over import install_and_await_backup
 
 from kbpg.inventory.pgbackrest import OLDEST_CHOSEN, OLDEST_PINNED
 
@@ -24,10 +25,7 @@ def test_archiving_survives_interruptions_and_a_failover(bare, tmp_path):
     cluster = BackupCluster(bare)
     cluster.set("build", patch_patroni=False)  # that release has no `auto`
     use_base_image_with_ca_bundle(cluster)
-    extract_release(FORMAT_5, tmp_path)
-    with running_with(tmp_path, cluster, "apply-all") as process:
-        assert process.wait(600) == 0
-    until(lambda: cluster.json("backup", "list")["backups"], 120, "the first backup")
+    install_and_await_backup(cluster, FORMAT_5, tmp_path, timeout=600)
     (old_backup,) = cluster.backups()
     table = cluster.create_table(1)
 

@@ -1,16 +1,10 @@
 """Clusters of the last two releases are taken over while clients write, and their backups restore."""
 
 import pytest
-from tests.lab.backups import BackupCluster, until
+from tests.lab.backups import BackupCluster
 from tests.lab.load import writing
-from tests.lab.releases import (
-    FORMAT_6,
-    FORMAT_7,
-    extract_release,
-    running_with,
-    use_base_image_with_ca_bundle,
-)
-from tests.lab.taking_over import assert_only_pgbouncers_restart_was_noticed
+from tests.lab.releases import FORMAT_6, FORMAT_7, use_base_image_with_ca_bundle
+from tests.lab.taking_over import assert_only_pgbouncers_restart_was_noticed, install_and_await_backup
 
 
 @pytest.mark.layout("monitored")
@@ -19,10 +13,7 @@ def test_no_row_is_lost_and_the_old_backup_restores(bare, tmp_path, release):
     cluster = BackupCluster(bare)
     if release == FORMAT_6:
         use_base_image_with_ca_bundle(cluster)
-    extract_release(release, tmp_path)
-    with running_with(tmp_path, cluster, "apply-all") as process:
-        assert process.wait(900) == 0
-    until(lambda: cluster.json("backup", "list")["backups"], 120, "the first backup")
+    install_and_await_backup(cluster, release, tmp_path, timeout=900)
     cluster.sql("select pg_sleep(1)")  # pgBackRest records whole seconds
     table = cluster.create_table(1)
     target = cluster.now()

@@ -3,12 +3,13 @@
 import uuid
 
 import pytest
-from tests.lab.backups import REPOSITORY, REPOSITORY_HOST, BackupCluster, until
+from tests.lab.backups import REPOSITORY, REPOSITORY_HOST, BackupCluster
 from tests.lab.harness import DB, PROXIES
 from tests.lab.load import writing
 from tests.lab.package_repository import package_repository
 from tests.lab.pgdg import future_pgdg
-from tests.lab.releases import FORMAT_6, extract_release, running_with, use_base_image_with_ca_bundle
+from tests.lab.releases import FORMAT_6, use_base_image_with_ca_bundle
+from tests.lab.taking_over import install_and_await_backup
 from tests.lab.windows import open_window
 
 from kbpg.inventory.load import load
@@ -22,10 +23,7 @@ def test_an_earlier_releases_cluster_keeps_its_version_until_its_images_are_upda
     cluster = BackupCluster(bare)
     use_base_image_with_ca_bundle(cluster)
     cluster.postpone_scheduled_backups()
-    extract_release(FORMAT_6, tmp_path)
-    with running_with(tmp_path, cluster, "apply-all") as process:
-        assert process.wait(900) == 0
-    until(lambda: cluster.json("backup", "list")["backups"], 120, "the first backup")
+    install_and_await_backup(cluster, FORMAT_6, tmp_path, timeout=900)
     (backup,) = cluster.backups()
     table = cluster.create_table(1)
 

@@ -55,7 +55,7 @@ def test_the_map_names_only_existing_shards(shards):
             },
         ),
         ("tests/lab/tls/test_tls_mode.py", {"tls"}),
-        ("tests/lab/taking_over.py", {"takeover", "takeover_old", "takeover_recent"}),
+        ("tests/lab/taking_over.py", {"takeover", "takeover_old", "takeover_recent", "upstream_losses"}),
         ("tests/lab/s3.py", {"backup", "observability", "restore", "size"}),
     ],
 )
