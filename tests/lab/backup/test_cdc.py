@@ -2,12 +2,14 @@
 
 import re
 import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
 from tests.lab.backups import until
 from tests.lab.faults import psql
-from tests.lab.harness import DB
+from tests.lab.harness import DB, PROXIES
 from tests.lab.load import TABLE, writing
 
 pytestmark = pytest.mark.layout("backup")
@@ -52,6 +54,31 @@ def consuming(cluster, output):
         process.wait(30)
 
 
+@contextmanager
+def overlapping_transactions(cluster, seconds):
+    """Each write transaction begins just before the last one commits, which delays a new slot the most."""
+    stop = threading.Event()
+
+    def alternate(current, following):
+        current.execute("begin; select pg_current_xact_id()")
+        while not stop.wait(seconds):
+            following.execute("begin; select pg_current_xact_id()")
+            current.execute("commit")
+            current, following = following, current
+
+    with (
+        cluster.connect(PROXIES[0], 6432) as first,
+        cluster.connect(PROXIES[0], 6432) as second,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        running = pool.submit(alternate, first, second)
+        try:
+            yield
+        finally:
+            stop.set()
+        running.result()
+
+
 def create_the_slot_without_a_restart(cluster):
     before = postmasters(cluster)
     declare(cluster, tables=["public.orders"])
@@ -88,3 +115,13 @@ def test_the_consumer_misses_no_change_across_a_switchover_and_a_failover(cluste
     assert rows
     assert rows <= set(received)
     assert_a_table_without_a_key_is_not_published(cluster)
+
+
+def test_a_slot_is_created_under_transactions_that_are_just_within_the_limit(cluster):
+    cluster.sql("set role kb_app; create table orders (id int primary key)")
+    create_the_slot_without_a_restart(cluster)
+
+    with overlapping_transactions(cluster, seconds=14):
+        cluster.json("slots", "reset", "text")
+
+    assert len(slot(cluster)["replicas"]) == 2

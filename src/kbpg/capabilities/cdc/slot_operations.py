@@ -22,6 +22,8 @@ from kbpg.services.sql_facts import RowsFact
 
 SETTLE_MARGIN = 30.0
 """Seconds, on top of two HA loop cycles, for every Patroni to act on a change to a slot."""
+TRANSACTION_WAITS = 3
+"""A new slot waits for the open write transactions up to this many times in a row (SnapBuildFindSnapshot)."""
 _FEATURE = "logical-slots"
 
 
@@ -151,14 +153,20 @@ def _create_on_replicas(runtime: Runtime, primary: str, replicas: Sequence[str],
 def _create_on_node(runtime: Runtime, host: str, slot: PermanentSlot) -> None:
     from psycopg.sql import SQL
 
+    waits = TRANSACTION_WAITS * runtime.context.inventory.pgbouncer.transaction_wait_seconds
+    timeout = SQL("SET statement_timeout = {}").format(sql.STATEMENT_TIMEOUT + 1000 * waits)
     create = SQL("SELECT pg_catalog.pg_create_logical_replication_slot({}, {})").format(
         slot.name, slot.plugin
     )
+    login = runtime.context.superuser_login(slot.database)
     try:
-        sql.execute(runtime.hosts[host], runtime.context.superuser_login(slot.database), create)
+        sql.execute(runtime.hosts[host], login, timeout, create, seconds=sql.SESSION_DEADLINE + waits)
     except HostError as error:
         if "timeout" in error.reason:
-            error.hint = "a new slot waits for all open transactions to end, and kbpg top lists them"
+            error.hint = (
+                "a new slot waits for open write transactions, which kbpg top lists; "
+                "end the long ones, or raise pgbouncer.transaction_wait"
+            )
         raise
 
 
