@@ -57,14 +57,16 @@ def consuming(cluster, output):
 @contextmanager
 def overlapping_transactions(cluster, seconds):
     """Each write transaction begins just before the last one commits, which delays a new slot the most."""
+    begin = "begin; insert into orders default values"
     stop = threading.Event()
 
     def alternate(current, following):
-        current.execute("begin; select pg_current_xact_id()")
-        while not stop.wait(seconds):
-            following.execute("begin; select pg_current_xact_id()")
+        current.execute(begin)
+        while not stop.is_set():
+            following.execute(begin)
             current.execute("commit")
             current, following = following, current
+            stop.wait(seconds)
 
     with (
         cluster.connect(PROXIES[0], 6432) as first,
@@ -118,7 +120,7 @@ def test_the_consumer_misses_no_change_across_a_switchover_and_a_failover(cluste
 
 
 def test_a_slot_is_created_under_transactions_that_are_just_within_the_limit(cluster):
-    cluster.sql("set role kb_app; create table orders (id int primary key)")
+    cluster.sql("set role kb_app; create table orders (id serial primary key)")
     create_the_slot_without_a_restart(cluster)
 
     with overlapping_transactions(cluster, seconds=14):
