@@ -28,6 +28,7 @@ from kbpg.capabilities.migration.services.state import (
 from kbpg.cluster.client_pause import PauseOptions, pause_clients
 from kbpg.cluster.outage.state import WalPosition
 from kbpg.cluster.patroni_change import request_patroni_change
+from kbpg.cluster.session_rule import await_or_cut_transactions
 from kbpg.cluster.shutdown import checkpoint
 from kbpg.cluster.switchover import (
     resume_when_writable,
@@ -58,6 +59,8 @@ Waits = dict[str, float]
 
 def verify(sides: Sides) -> None:
     """Compare both clusters. Raises `KbpgError` if they differ."""
+    if sides.serving.context.transactions.may_cut:
+        await_or_cut_transactions(sides.serving)  # the comparison's slots would wait for the long ones
     sides.begin(UpgradePhase.VERIFY)
     primary = sides.hosts[await_primary(sides.serving)]
     with agent.resumed_comparison(primary, sides.report, skip_checksums=sides.skip_checksums):
