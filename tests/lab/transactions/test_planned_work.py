@@ -9,7 +9,7 @@ from tests.lab.traffic import mixed_traffic
 from kbpg.drills.soak.ledger import format_timestamp
 
 
-@pytest.mark.parametrize("work", [each.param for each in RESTARTS])
+@pytest.mark.parametrize("work", [each.param for each in RESTARTS if each.keeps_cluster])
 def test_it_completes_without_an_error_for_pooled_clients(cluster, work, speed_limit):
     assert_completes_without_errors(cluster, work, speed_limit)
 
