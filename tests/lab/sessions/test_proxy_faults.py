@@ -1,6 +1,7 @@
 """A hung HAProxy or PgBouncer is bypassed and restarted, and PgBouncer does not stay dependent on another proxy."""
 
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
@@ -48,9 +49,20 @@ def test_a_hung_service_is_restarted(cluster, service):
 
 @pytest.mark.keeps_cluster
 def test_pgbouncer_bypasses_an_haproxy_whose_container_is_frozen(cluster):
-    cluster.sh(PROXY, "docker pause haproxy")
-    await_route(cluster, OTHER)
-    cluster.sh(PROXY, "docker unpause haproxy")
+    """A query that has reached that HAProxy waits for it, so the route is probed only after PgBouncer has left."""
+
+    def bypasses():
+        return cluster.sh(PROXY, "docker logs pgbouncer 2>&1").count("the local HAProxy is unresponsive")
+
+    before = bypasses()
+    with cluster.connect(PROXY, 6432) as client, ThreadPoolExecutor(1) as pool:
+        client.execute("begin")
+        with undone(cluster, PROXY, "docker pause haproxy", "docker unpause haproxy"):
+            commit = pool.submit(client.execute, "commit")
+            cluster.until(lambda: bypasses() > before, 60, "PgBouncer bypasses its HAProxy", interval=1)
+            await_route(cluster, OTHER)
+            assert not commit.done()
+        assert commit.result(timeout=30).statusmessage == "COMMIT"
     await_route(cluster, PROXY)
 
 
