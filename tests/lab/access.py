@@ -52,7 +52,7 @@ REFUSALS = (
     "no such user",
 )
 """Any other error, such as a timeout, says nothing about the rules."""
-CLOSED = ("SSL SYSCALL error", "server closed the connection")
+CLOSED = ("SSL SYSCALL error", "server closed the connection", "unexpected eof while reading")
 """With TLS 1.3, the client is already sending when its certificate is rejected, and may miss the alert."""
 
 
