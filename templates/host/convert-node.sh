@@ -8,10 +8,8 @@ data=$1 staged=$2 config=$3 record=$4 convert=$5
 shift 5
 # A paused Patroni would leave PostgreSQL running, to be killed with the container
 docker exec patroni pg_ctl stop --mode=fast --wait --timeout=120 >/dev/null 2>&1
-docker stop patroni >/dev/null &
-case $convert in *' --replica') wait ;; esac
-result=$(sh -c "$convert" 2>&1 </dev/null)
-wait
+# The agent learns from its input that Patroni has exited
+result=$(docker stop patroni | sh -c "$convert" 2>&1)
 if [ -e "$data.upgraded" ] && [ -e "$data" ]; then
   mv "$config$staged" "$config" && mv "$record$staged" "$record" && sync -d "${config%/*}" "${record%/*}" &&
     docker update --restart=no patroni >/dev/null &&

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+import sys
 import tempfile
 from contextlib import suppress
 
@@ -91,9 +92,25 @@ def initialize(request: messages.Initialize) -> None:
 
 def convert(request: messages.Convert) -> str:
     conversion = Conversion(request.settings)
-    position = conversion.promote_replica() if request.replica else ""
-    conversion.upgrade()
+    position = ""
+    if request.replica:
+        _await_patroni_exit()
+        position = conversion.promote_replica()
+        conversion.upgrade()
+    else:
+        conversion.upgrade()  # clients are waiting, so this runs while Patroni shuts down
+        _await_patroni_exit()
+    conversion.replace_data_directory()
     return position
+
+
+def _await_patroni_exit() -> None:
+    """Until it exits, Patroni may write the old cluster's configuration, with its pause, to the data directory.
+
+    Standard input is the output of `docker stop`, which prints the container's name on success (convert-node.sh).
+    """
+    if not sys.stdin.read():
+        raise AgentError("could not stop Patroni")
 
 
 def subscribe(request: messages.Subscribe) -> None:

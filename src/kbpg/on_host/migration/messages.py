@@ -164,7 +164,7 @@ class Initialize(MigrationRequest[None]):
 
 @dataclass(frozen=True)
 class Convert(MigrationRequest[str]):
-    """Return the LSN up to which a replica has the primary's changes. convert-node.sh looks for `--replica`."""
+    """Return the LSN up to which a replica has the primary's changes."""
 
     command = "convert"
     arguments = ("settings", "replica")

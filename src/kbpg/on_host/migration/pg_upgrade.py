@@ -155,7 +155,7 @@ class Conversion:
             fsync(NEW / name)
 
     def upgrade(self) -> None:
-        """Replace the data directory. After a failure the old one is usable, because the new one has never run."""
+        """Fill the new directory. After a failure the old one is usable, because the new one has never run."""
         parameters = self.settings.config["postgresql"]["parameters"]
         libraries = parameters.get("shared_preload_libraries", "").replace(" ", "")
         kept = [
@@ -178,6 +178,8 @@ class Conversion:
             f"--new-options={_options(new)}",
         ]
         _run(argv)
+
+    def replace_data_directory(self) -> None:
         self._copy_configuration()
         DATA.rename(REPLACED)
         NEW.rename(DATA)
