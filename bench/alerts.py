@@ -11,8 +11,6 @@ Standard output gets a table, `--json FILE` each result as soon as there is one.
 none may, or a drill failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -6,8 +6,6 @@ The inventory needs `backup:` with `restore_test_every: 0` (`prove_every` in old
 commit, install the cluster with that commit and run its copy of this script with PYTHONPATH set to its src directory.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

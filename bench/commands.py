@@ -6,8 +6,6 @@ The lab's cluster is replaced by one with backups and monitoring. The commands a
 A command's round trips are the time that the delay adds to it, divided by that delay.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

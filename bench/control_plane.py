@@ -7,8 +7,6 @@ current source takes it over.
 A diagnosis counts the controller and the hosts, less what the idle hosts use.
 """
 
-from __future__ import annotations
-
 import argparse
 import resource
 import statistics

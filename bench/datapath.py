@@ -9,8 +9,6 @@ one. All ways use the simple query protocol. The tables are in the application's
 Exit code 1: a goal was missed, a run had errors, or there was no measuring at all. Results: docs/benchmarks.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -1,7 +1,5 @@
 """The lab's cluster for bench/datapath.py: its leader, its free connections, and a client that runs pgbench."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

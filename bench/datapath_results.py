@@ -1,7 +1,5 @@
 """Parse the output of pgbench, and tabulate it relative to a direct connection. Used by bench/datapath.py."""
 
-from __future__ import annotations
-
 import re
 import statistics
 from collections.abc import Iterable, Mapping, Sequence

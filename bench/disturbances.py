@@ -7,8 +7,6 @@ strace, which has to be installed. Clients work all the time, as in `kbpg drill`
 `--json FILE` each run as soon as it is done. The lab has its own inventory's preset again in the end.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

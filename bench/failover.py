@@ -6,8 +6,6 @@ Eight clients insert rows through port 6432 of both proxies, and reconnect 50 ms
 most errors and the longest time without a commit of any client. The exit code is 1 if an acknowledged row is missing.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

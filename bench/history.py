@@ -7,8 +7,6 @@ collectors are paused and resumed in the order on, off, off, on. Work that falls
 switch, which is not counted. The CPU time covers one minute in which every entry is active.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

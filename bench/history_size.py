@@ -7,8 +7,6 @@ Time whose minutes would have expired is added ten minutes or an hour at once, w
 This needs no lab, and 1 GB in the temporary directory.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

@@ -8,8 +8,6 @@ anything but a lab. `--images` also measures the build and the distribution to a
 the base images present: kbpg's own images are removed for it, on the hosts and here.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -9,8 +9,6 @@ five hosts, without pgbench's and without what they use when nothing is asked: i
 others use the machine. docs/benchmarks.md has the results.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -1,7 +1,5 @@
 """A lab's cluster with Prometheus on its last proxy, for bench/alerts.py and bench/monitoring.py."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

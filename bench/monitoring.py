@@ -9,8 +9,6 @@ the noise of that. So the processor time of all hosts is compared too, while nob
 monitoring takes of the machine, PostgreSQL's answers to it included, is what clients can lose by it.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

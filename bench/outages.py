@@ -6,8 +6,6 @@ This destroys the lab's cluster. `--json` keeps the results, and a later run wit
 have passed. Exit code 1: a pair needed more than four commands, or lost a row without consent.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

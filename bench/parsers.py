@@ -5,8 +5,6 @@
 This needs no lab. Both truncate long input, so ten times the size is also measured with ten times their limits.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 import timeit

@@ -10,8 +10,6 @@ asynchronous WAL transfer, no block incremental, and the fastest of several proc
 its whole commands. The exit code is 1 if a limit is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import tempfile

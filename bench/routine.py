@@ -8,8 +8,6 @@ gets a line per operation, and standard output a table. Exit code 1: a row is wr
 A report or a dump that is cut when its server or HAProxy stops is counted, but is no incident.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

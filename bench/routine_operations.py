@@ -1,7 +1,5 @@
 """The routine operations that bench/routine.py repeats. Each returns when its work is done, or raises."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Callable, Sequence

@@ -9,8 +9,6 @@ need six times the size in disk space.
 The exit code is 1 if a row was lost, or a planned operation caused a client error.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import subprocess

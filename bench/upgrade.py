@@ -9,8 +9,6 @@ the same version of pgvector. The stand-in for 17 has 0.8.6.
 An import needs the application's database to be empty.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import resource

@@ -7,8 +7,6 @@ change. The vectors are sums of two topics and some noise, from a fixed seed: ne
 The table is the application's, and is dropped at the end. shared_buffers are kbpg's in both.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -7,8 +7,6 @@ primary reports that the proxy has written that WAL position: until then, losing
 commits. The receiver reports once a second, so a lag is overstated by up to that much.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import threading

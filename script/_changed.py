@@ -1,7 +1,5 @@
 """Print the shards that test the changes since a commit. Usage: _changed.py BASE SHARD..."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys
@@ -83,7 +81,7 @@ def changed_files(base: str) -> list[str]:
 def main(base: str, shards: list[str]) -> None:
     try:
         files = changed_files(base)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         sys.exit(f"error: git could not compare this checkout with {base}\nhint: script/test changed COMMIT")
     reasons = {"unit": "always"}
     for file in files:

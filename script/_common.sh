@@ -25,16 +25,17 @@ apt_install() {
     as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -q --no-install-recommends "$@" > /dev/null
 }
 
+is_supported_python() { "$1" -c 'import sys; raise SystemExit(sys.version_info < (3, 15))' 2> /dev/null; }
+
 # Print the name of a Python interpreter that kbpg supports.
 find_python() {
-    for python in python3 python3.13 python3.12 python3.11; do
-        if command -v "$python" > /dev/null 2>&1 &&
-            "$python" -c 'import sys; raise SystemExit(sys.version_info < (3, 11))' 2> /dev/null; then
+    for python in python3 python3.15; do
+        if is_supported_python "$python"; then
             echo "$python"
             return
         fi
     done
-    die "Python 3.11 or newer was not found" "apt-get install python3 python3-venv"
+    die "Python 3.15 or newer was not found" "install it, for example with: uv python install 3.15"
 }
 
 # Create .venv and install the packages that LOCK pins, unless they are already installed.
@@ -43,11 +44,14 @@ make_venv() {
     stamp=.venv/$(basename "$lock").installed
     cmp -s "$lock" "$stamp" && return
     python=$(find_python)
+    if [ -x .venv/bin/python ] && ! is_supported_python .venv/bin/python; then
+        die ".venv has a Python older than 3.15" "remove .venv, then run this again"
+    fi
     if ! [ -x .venv/bin/pip ]; then
         say "creating .venv"
         "$python" -m venv .venv 2> /dev/null || {
-            apt_install python3-venv && "$python" -m venv .venv
-        } || die "could not create a virtual environment" "apt-get install python3-venv"
+            apt_install "$python-venv" && "$python" -m venv .venv
+        } || die "could not create a virtual environment" "apt-get install $python-venv"
     fi
     say "installing packages from $lock"
     .venv/bin/pip install --quiet --disable-pip-version-check --require-hashes --requirement "$lock"

@@ -3,8 +3,6 @@
 `start` creates a directory for one run, and prints the value for COVERAGE_PROCESS_START.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import sys

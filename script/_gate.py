@@ -4,8 +4,6 @@ Usage: _gate.py pending SHARD...
        _gate.py record SHARD OUTCOME COMMIT SECONDS
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

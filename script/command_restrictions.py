@@ -1,7 +1,5 @@
 """Print docs/command-restrictions.md, from the commands' declarations."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 

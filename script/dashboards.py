@@ -1,7 +1,5 @@
 """Generate the Grafana dashboards from templates/monitoring/panels.yaml."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from string import Template

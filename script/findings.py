@@ -1,7 +1,5 @@
 """Generate the findings reference from the checks: `python script/findings.py > docs/findings.md`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Generate the inventory's reference: `python script/inventory_reference.py > docs/inventory.md`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin

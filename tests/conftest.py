@@ -1,7 +1,5 @@
 """Setup for all tests: network access is limited to loopback and, for tests marked `lab`, the lab hosts."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import os

@@ -1,7 +1,5 @@
 """Entry point of `kbpg` and `python -m kbpg`."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys
@@ -21,6 +19,7 @@ from kbpg.common.errors import KbpgError
 from kbpg.common.phases import FAILPOINT_VARIABLE, failpoint_enabled
 from kbpg.common.prompts import SudoPasswords
 from kbpg.engine.options import Options
+lazy from kbpg.engine.facts import NotKnown
 
 GC_THRESHOLD = 500_000
 """New objects between garbage collections. With Python's default, they take a fifth of the time for imports."""
@@ -62,8 +61,6 @@ def _run_and_report_errors(arguments: Sequence[str], options: Options) -> int:
     except typer.Abort:
         return console.report_abort(options)
     except Exception as error:  # noqa: BLE001 (last resort: users never see a traceback)
-        from kbpg.engine.facts import NotKnown  # imported late to keep --help fast
-
         if isinstance(error, NotKnown):
             return console.report_error(KbpgError(error.reason, hint="kbpg diagnose"), options)
         return console.report_crash(error, options)

@@ -1,7 +1,5 @@
 """Real SSH servers on this machine: sshd runs as an ordinary process, with temporary keys."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

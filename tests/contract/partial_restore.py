@@ -1,7 +1,5 @@
 """The backup agent's partial restore, between the two local servers."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Two local PostgreSQL servers."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

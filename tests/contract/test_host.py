@@ -1,7 +1,5 @@
 """The host contract: the same tests run against the fake host, a local sshd and a lab host."""
 
-from __future__ import annotations
-
 import shlex
 import socket
 import threading

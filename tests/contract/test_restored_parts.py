@@ -3,8 +3,6 @@
 The backup agent does everything that it does on a db host, except for the physical restore.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Commands over a real SSH connection: timeouts, lost connections, large transfers and concurrency."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import http.client
@@ -81,7 +79,7 @@ def runs(marker: str) -> bool:
         try:
             if marker.encode() in path.read_bytes().split(b"\0"):
                 return True
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
     return False
 

@@ -1,7 +1,5 @@
 """The lock on a real host: how its holder is reported, and its release however the holder exits."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Connecting to real sshd processes: host keys, client keys, agents, jump hosts and connection errors."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import stat

@@ -1,7 +1,5 @@
 """Commands under various login shells, with startup files that print output."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Non-root login with passwordless sudo, and the error without it. The SSH server runs in a container."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import time

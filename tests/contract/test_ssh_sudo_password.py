@@ -1,7 +1,5 @@
 """Non-root login where sudo requires a password. The SSH server has its own users and a private /etc."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

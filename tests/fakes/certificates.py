@@ -1,7 +1,5 @@
 """Constant placeholder certificates for tests that only pass them on."""
 
-from __future__ import annotations
-
 from kbpg.common.secret import Secret
 from kbpg.credentials.certificate_store import LeafCertificate, Pki
 from kbpg.inventory.model import Inventory

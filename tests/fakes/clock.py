@@ -1,7 +1,5 @@
 """Simulated time, so that timeouts cost nothing and never expire because the machine is busy."""
 
-from __future__ import annotations
-
 import math
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Drill results in the format of `kbpg drill`, with realistic time series."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Interrupt an operation at a failpoint, inside the test's process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import cache

@@ -3,8 +3,6 @@
 It has its own command line parser, so that tests check that kbpg recognizes the containers that it starts.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import json

@@ -3,8 +3,6 @@
 The contract tests run against both it and a real host, which keeps the two consistent.
 """
 
-from __future__ import annotations
-
 import shlex
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

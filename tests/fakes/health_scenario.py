@@ -1,7 +1,5 @@
 """A healthy cluster as facts, built from the steps' desired state, and ways to break it."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import functools

@@ -3,8 +3,6 @@
 Each parser follows the documented rules of the service that reads the file, and rejects what it would reject.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

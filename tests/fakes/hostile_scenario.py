@@ -1,7 +1,5 @@
 """An inventory in which any value can be hostile, its files in every TLS state, and strategies for both."""
 
-from __future__ import annotations
-
 import functools
 import json
 import re

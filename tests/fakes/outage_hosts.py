@@ -1,7 +1,5 @@
 """The facts of a cluster without a primary, and the faults that change them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """A minimal Patroni REST API: it serves its status, and accepts and records authenticated changes."""
 
-from __future__ import annotations
-
 import base64
 import json
 import threading

@@ -1,7 +1,5 @@
 """A directory of real certificates, and helpers to inspect and break them."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

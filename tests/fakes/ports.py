@@ -1,7 +1,5 @@
 """Loopback ports for servers that a test starts as another process."""
 
-from __future__ import annotations
-
 import atexit
 import socket
 

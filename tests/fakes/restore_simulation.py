@@ -1,7 +1,5 @@
 """A cluster for restores. Patroni is simulated; the data directories, and the code that moves them, are real."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import subprocess

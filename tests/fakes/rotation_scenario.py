@@ -3,8 +3,6 @@
 Every change is counted, so that a test can kill kbpg before or after any of them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re

@@ -1,7 +1,5 @@
 """Run host queries as one script in a real local shell."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Mapping, Sequence

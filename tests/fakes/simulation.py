@@ -1,7 +1,5 @@
 """The base of simulated clusters on which an operation is killed at a failpoint, and resumed."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import contextmanager, nullcontext
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """An upgrade of a source with a delayed replica and a read replica, and of its standby site."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace

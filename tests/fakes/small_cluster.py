@@ -1,7 +1,5 @@
 """Three fake db hosts and two fake proxies, their inventory, and a simple resource to put on them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -126,7 +126,9 @@ class TwoSites:
         monkeypatch.setattr("kbpg.on_host.node.site.fencing", MagicMock())
         monkeypatch.setattr("kbpg.on_host.node.site.DEMOTING", directory / "demoting")
         self.a, self.b, self.connected = Node(standby=False), Node(standby=True), True
-        self.first, self.second = map(self._cluster, write_inventories(directory), (self.a, self.b))
+        self.first, self.second = map(
+            self._cluster, write_inventories(directory), (self.a, self.b), strict=True
+        )
         self.run()
 
     def _cluster(self, path, node):

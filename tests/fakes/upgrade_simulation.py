@@ -1,7 +1,5 @@
 """A cluster for upgrades from PostgreSQL 16 to 17. The agent, pg_upgrade and the engine's steps are simulated."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from functools import partial
 from types import SimpleNamespace

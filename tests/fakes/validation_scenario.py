@@ -1,7 +1,5 @@
 """A healthy cluster's snapshot to validate, and reports of it; nothing here opens a connection."""
 
-from __future__ import annotations
-
 import dataclasses
 from datetime import UTC, datetime
 from pathlib import Path

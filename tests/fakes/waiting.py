@@ -1,7 +1,5 @@
 """Waiting for real threads and processes without depending on the speed of the machine."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

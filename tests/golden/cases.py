@@ -1,7 +1,5 @@
 """The three inventories whose rendered files are kept, and how they are rendered."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Disposable containers without a network, in which the real services check a file."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

@@ -1,7 +1,5 @@
 """One container with PostgreSQL, kbpg's backup files, two versions of pgBackRest, a repository server and sshd."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import functools

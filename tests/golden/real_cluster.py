@@ -1,7 +1,5 @@
 """A real PostgreSQL in a container without any network, on which step 05's resources are compared and fixed."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Each alert fires on its fault and on nothing else, checked with `promtool test rules`."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence

@@ -3,8 +3,6 @@
 After an intended change: KBPG_UPDATE_GOLDEN=1 pytest tests/golden/test_golden.py, and read the diff.
 """
 
-from __future__ import annotations
-
 import difflib
 import os
 from collections.abc import Iterator

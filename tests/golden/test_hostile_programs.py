@@ -3,8 +3,6 @@
 One container per service, without a network, gets all examples at once. `--hypothesis-seed` reproduces them.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import re
@@ -12,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from hypothesis import Phase, given, settings
@@ -43,10 +41,9 @@ FILES = 20
 VALUES = 100
 """Examples per single value."""
 FIRST_PORT = 20000
-T = TypeVar("T")
 
 
-def drawn(strategy: st.SearchStrategy[T], count: int) -> list[T]:
+def drawn[T](strategy: st.SearchStrategy[T], count: int) -> list[T]:
     """Return that many examples."""
     found: list[T] = []
 

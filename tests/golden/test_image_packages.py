@@ -1,7 +1,5 @@
 """The Dockerfiles' choice of packages, with the real apt and small packages from a local source."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import replace

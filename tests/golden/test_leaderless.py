@@ -1,7 +1,5 @@
 """What clients see while there is no primary: real HAProxy and PgBouncer, with fake Patroni endpoints."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

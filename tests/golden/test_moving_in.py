@@ -1,7 +1,5 @@
 """Step 05 against a real PostgreSQL: the application owns its database, and dumps restore into it."""
 
-from __future__ import annotations
-
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 

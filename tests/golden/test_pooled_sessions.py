@@ -1,7 +1,5 @@
 """Session isolation and authentication with a real PgBouncer and PostgreSQL."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

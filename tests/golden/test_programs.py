@@ -1,7 +1,5 @@
 """The real services read the rendered files, in containers without a network."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

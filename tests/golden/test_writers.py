@@ -1,7 +1,5 @@
 """Which node receives writes: real HAProxy, with fake Patroni endpoints."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """Tables, WAL and faults for the tests of backups and restores."""
 
-from __future__ import annotations
-
 import json
 import time
 import uuid

@@ -1,7 +1,5 @@
 """A cluster built without kbpg, with `docker run` and its own configuration, for the adoption tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

@@ -40,7 +40,7 @@ def accepts_client(lab, host, port, pki):
             return bool(secure.recv(1))  # with TLS 1.3, a rejection follows the handshake
         except TimeoutError:
             return True
-        except (ssl.SSLError, ConnectionResetError):
+        except ssl.SSLError, ConnectionResetError:
             return False
 
 

@@ -1,7 +1,5 @@
 """Fixtures that give each lab test a known cluster. See CONTRIBUTING.md for the markers."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Clients that write directly to every db host, so that no proxy can hide a second primary."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

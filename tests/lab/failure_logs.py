@@ -1,7 +1,5 @@
 """A pytest plugin that saves the container logs and kbpg's journal when a lab test fails."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

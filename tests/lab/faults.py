@@ -1,7 +1,5 @@
 """Inject faults on lab hosts, and observe their effects."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import time
@@ -27,7 +25,7 @@ def primary_and_replicas(lab: Lab) -> tuple[str, ...]:
 def role(lab: Lab, host: str) -> str:
     try:
         return str(lab.rest(host)["role"])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return "unresponsive"
 
 

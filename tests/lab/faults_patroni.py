@@ -1,7 +1,5 @@
 """Patroni and replication faults injected on lab hosts."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

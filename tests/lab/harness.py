@@ -1,7 +1,5 @@
 """Drive kbpg and the five lab hosts. Checks use docker, psycopg and HTTP, never kbpg's own readers."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os
@@ -299,7 +297,7 @@ class Lab:
                 replicas = [each for each in connections if each["application_name"] in self.db]
                 states = [each["state"] for each in replicas]
                 counted = {each["sync_state"] for each in replicas} & {"quorum", "sync"}
-            except (OSError, AssertionError, KeyError):
+            except OSError, AssertionError, KeyError:
                 return False
             return states == ["streaming"] * (len(self.db) - 1) and bool(
                 counted or not synchronous or not states

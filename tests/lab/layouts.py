@@ -1,7 +1,5 @@
 """Clusters of other layouts on the five lab hosts, any of which can have either role."""
 
-from __future__ import annotations
-
 import subprocess
 
 from tests.lab.harness import HOSTS

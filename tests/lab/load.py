@@ -4,8 +4,6 @@ Each client writes one row per transaction and counts its acknowledged rows. Aft
 continues. `Load.stop` compares the acknowledged rows with the table.
 """
 
-from __future__ import annotations
-
 import argparse
 import threading
 import time

@@ -1,7 +1,5 @@
 """Data and clients for the tests of upgrades and imports."""
 
-from __future__ import annotations
-
 import itertools
 import subprocess
 import threading

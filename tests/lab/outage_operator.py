@@ -1,7 +1,5 @@
 """Faults of one db host, and an operator who ends the outage with nothing but the commands that `diagnose` prints."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -3,8 +3,6 @@
 Standalone: `python tests/lab/silent.py KIND COUNT SECONDS HOST:PORT...`, with COUNT connections per address.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import heapq
@@ -63,7 +61,7 @@ def is_over(connection: socket.socket) -> bool:
     """Return whether the server has closed the connection. Any data is discarded."""
     try:
         return not connection.recv(65536)
-    except (BlockingIOError, ssl.SSLWantReadError):
+    except BlockingIOError, ssl.SSLWantReadError:
         return False
     except OSError:
         return True

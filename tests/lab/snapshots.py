@@ -4,8 +4,6 @@ A snapshot has the files and container definitions of each host, and the control
 valid only for the source that installed it.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import shutil

@@ -1,7 +1,5 @@
 """A real systemd user manager in namespaces of its own, which sees none of this machine's units or processes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

@@ -5,8 +5,6 @@ with mixed_traffic(cluster) as traffic:
     seen = traffic.check(Impact.SESSIONS)
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 

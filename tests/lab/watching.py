@@ -1,7 +1,5 @@
 """Poll Patroni's REST API in the background, to record when each db host was down."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import ssl
@@ -50,7 +48,7 @@ def _start_time(connection: http.client.HTTPConnection) -> str | None:
             return json.load(response)["postmaster_start_time"] if response.status == 200 else ""
     except ssl.SSLError:
         raise  # it does not use TLS
-    except (ConnectionError, http.client.HTTPException, json.JSONDecodeError):
+    except ConnectionError, http.client.HTTPException, json.JSONDecodeError:
         return ""
     except OSError:
         return None

@@ -1,7 +1,5 @@
 """Keep speed limits out of ordinary test runs: only `--benchmarks` (`script/test benchmarks`) enforces them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -3,8 +3,6 @@
 A variable reaches a test only if it is listed here, so one that kbpg or a library starts to read needs no change.
 """
 
-from __future__ import annotations
-
 import locale
 import os
 import signal

@@ -1,7 +1,5 @@
 """The `ordered` marker: after a step fails, skip the rest of its file."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 import pytest

@@ -1,7 +1,5 @@
 """The `external` marker: only a test that has it may start a process, and `script/test quick` leaves those out."""
 
-from __future__ import annotations
-
 import errno
 import functools
 import os
@@ -68,7 +66,7 @@ class ProcessGuard:
         self._programs.clear()
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_call(self) -> Generator[None, None, None]:
+    def pytest_runtest_call(self) -> Generator[None]:
         yield
         if self._programs:
             pytest.fail(f"started {', '.join(sorted(self._programs))}: {HINT}", pytrace=False)

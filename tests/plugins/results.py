@@ -1,7 +1,5 @@
 """`--results DIR`: record each test's outcome and duration, and leave out those that passed on the same code."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from pathlib import Path

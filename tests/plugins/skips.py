@@ -1,7 +1,5 @@
 """Summarize skipped tests with one line per reason. With `--strict-skips`, an unexpected one fails the run."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """The list of capabilities. Only the entry point imports it, and no other module of the core names one of them."""
 
-from __future__ import annotations
-
 from kbpg.capabilities.advice.capability import ADVICE
 from kbpg.capabilities.backup.capability import BACKUP
 from kbpg.capabilities.cdc.capability import CDC

@@ -4,8 +4,6 @@ Command modules can therefore import what they need at the top, and `kbpg --help
 the table below and the capabilities' entries alone.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Any

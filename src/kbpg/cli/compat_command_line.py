@@ -4,8 +4,6 @@ kbpg 0.5 accepts them too. The commands themselves define only the current spell
 show no others. `--limit` may precede the command's name, and is therefore a hidden global option (`cli/options.py`).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ Data goes to standard output, progress and logs to standard error. Colour never 
 off if the stream is not a terminal, with --no-color, and if $NO_COLOR is set (https://no-color.org).
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os
@@ -20,20 +18,20 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import Any, TextIO
+lazy import getpass
 
 import typer
+lazy from rich.console import Console as RichConsole
+lazy from rich.live import Live
+lazy from rich.spinner import Spinner
+lazy from rich.text import Text
 
 from kbpg.common.errors import CredentialsError, Exit, InventoryError, KbpgError, Refused, describe_os_error
 from kbpg.common.prompts import Prompter, running_spinners
 from kbpg.common.secret import Mask, Secret, mask_json_strings
 from kbpg.common.text import escape_controls
 from kbpg.engine.options import Options
-
-if TYPE_CHECKING:
-    from rich.console import Console as RichConsole
-    from rich.live import Live
-
 
 # --- Error reporting and exit codes ---
 
@@ -265,8 +263,6 @@ class Console:
 
     def prompt_secret(self, question: str) -> Secret | None:
         """Prompt for text without echo; return None if nothing is entered."""
-        import getpass  # seldom needed
-
         self.stop_spinner()
         try:
             return Secret(getpass.getpass(f"{self._mask(question)} ")) or None
@@ -303,16 +299,12 @@ class Console:
                 stream.write(to_plain_text(lines))
                 stream.flush()
                 return
-            from rich.text import Text
-
             styled = (Text(line.text.rstrip(), line.style.strip() if self._color else "") for line in lines)
             if lines:
                 # In one call: the spinner is redrawn after every print
                 self._rich_console(stream).print(Text("\n").join(styled), soft_wrap=True)
 
     def _rich_console(self, stream: TextIO) -> RichConsole:
-        from rich.console import Console as RichConsole
-
         key = id(stream)
         if key not in self._rich:
             self._rich[key] = RichConsole(
@@ -321,10 +313,6 @@ class Console:
         return self._rich[key]
 
     def _create_spinner(self) -> Live:
-        from rich.live import Live
-        from rich.spinner import Spinner
-        from rich.text import Text
-
         spinner = Spinner("dots")
 
         def render_spinner() -> Spinner:
@@ -360,11 +348,7 @@ def live_screen(*, color: bool) -> Iterator[Callable[[Iterable[Line]], None]]:
 
     Output that is wider or taller than the terminal is cropped.
     """
-    from rich.console import Console
-    from rich.live import Live
-    from rich.text import Text
-
-    console = Console(file=sys.stdout, highlight=False, no_color=not color)
+    console = RichConsole(file=sys.stdout, highlight=False, no_color=not color)
     with Live(console=console, auto_refresh=False, vertical_overflow="crop") as live:
 
         def draw(lines: Iterable[Line]) -> None:

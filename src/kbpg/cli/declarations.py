@@ -1,11 +1,9 @@
 """Tie each command to its `Needs`. It cannot be registered without them, nor write to the cluster with others."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 import typer
 
@@ -14,7 +12,6 @@ from kbpg.engine.options import Options
 if TYPE_CHECKING:
     from kbpg.engine.needs import Needs, Situation
 
-Function = TypeVar("Function", bound=Callable[..., object])
 
 _ATTRIBUTE = "kbpg_declarations"
 
@@ -37,7 +34,9 @@ class Command(Protocol):
     invoke: Callable[[typer.Context], object]
 
 
-def declares(first: Needs, *later: Needs, when: str | None = None) -> Callable[[Function], Function]:
+def declares[Function: Callable[..., object]](
+    first: Needs, *later: Needs, when: str | None = None
+) -> Callable[[Function], Function]:
     """Declare the sessions of a command. Repeat the decorator with `when` for arguments that change them."""
 
     def decorate(function: Function) -> Function:

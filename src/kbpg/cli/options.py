@@ -1,7 +1,5 @@
 """What all commands share: subcommands, `--host`, and the global options, which may also precede a command's name."""
 
-from __future__ import annotations
-
 import copy
 import re
 from collections.abc import Callable, Iterator, Sequence

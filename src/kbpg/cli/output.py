@@ -1,7 +1,5 @@
 """Format the outcomes of plan and apply, as JSON or as text that is readable without colour."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Open a session for a CLI command, with prompts, `-v` output and warnings about unreachable hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -20,6 +18,7 @@ from kbpg.engine.options import Options
 from kbpg.engine.preparation import Preparation
 from kbpg.engine.transport.host import Writer
 from kbpg.inventory.model import Inventory
+lazy from kbpg.cluster.switchover_warnings import switchover_warnings
 
 
 class SessionKwargs(TypedDict, total=False):
@@ -101,8 +100,6 @@ def confirm_switchover(options: Options, console: Console, runtime: Runtime) -> 
 
     Without a terminal the command continues, so that an unlogged cache table does not stop scheduled maintenance.
     """
-    from kbpg.cluster.switchover_warnings import switchover_warnings  # seldom needed
-
     lines = switchover_warnings(runtime)
     console.log([Line(text, Style.WARNING) for text in lines])
     if lines and console.prompter and not options.yes and not console.confirm("continue?"):

@@ -4,13 +4,13 @@ They are read into the operating system's cache. pg_prewarm would have to be ins
 would hold up replay, and it would evict the buffers that the replica's own queries use.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import IO
+
+lazy import psycopg
 
 from kbpg.common.errors import HostError
 from kbpg.common.local import load_host_script
@@ -57,8 +57,6 @@ _READ_BLOCKS = ("docker", "exec", "-i", PATRONI, "python3", "-c", load_host_scri
 
 def warm_caches(runtime: Runtime, primary: str, candidates: Sequence[Writer]) -> None:
     """A failure is only reported. The `candidates` may belong to another site."""
-    import psycopg
-
     try:
         # With a file, neither kbpg's memory nor the transaction on the primary depends on the candidates' work
         with tempfile.TemporaryFile() as listing:

@@ -1,7 +1,5 @@
 """Before clients are paused, warm the caches of a switchover's candidates, and let them replay their backlog."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

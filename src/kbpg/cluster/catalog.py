@@ -1,7 +1,5 @@
 """Run a catalog query in every database of a node, including those that are not in the inventory."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Pause PgBouncer clients once, and let the open transactions finish as `session_rule.py` requires."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Measure a clone: the data directory and its tablespaces, which may be on other file systems."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

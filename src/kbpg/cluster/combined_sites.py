@@ -1,7 +1,5 @@
 """Operations that span a source and its standby."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

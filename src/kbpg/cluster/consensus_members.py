@@ -1,7 +1,5 @@
 """Permanently remove a stale member of the consensus store, or an unlisted one."""
 
-from __future__ import annotations
-
 from kbpg.common.errors import NotConverged, Refused
 from kbpg.common.local import load_host_script
 from kbpg.common.wait import Poll

@@ -1,7 +1,5 @@
 """Before a planned disruption, verify the promises that it relies on."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from kbpg.cluster.assessment.host_promises import Service, list_services

@@ -3,8 +3,6 @@
 PAUSE would abort those logins, and their pools would then reject clients: see `await_no_server_login`.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from kbpg.common.errors import HostError

@@ -3,8 +3,6 @@
 Also wait for the other containers for as long as they are starting.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence

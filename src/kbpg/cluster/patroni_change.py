@@ -1,7 +1,5 @@
 """Send write requests to Patroni's REST API, including a Patroni that kbpg did not configure."""
 
-from __future__ import annotations
-
 import http.client
 import re
 import ssl
@@ -203,7 +201,7 @@ def patch_dynamic_config(
         if names:
             try:
                 _send_config_patch(runtime, host if host in names else names[0], body)
-            except (PatroniRefused, LockLost):
+            except PatroniRefused, LockLost:
                 raise
             except HostError as error:
                 if unknown is None and not isinstance(error, (OutcomeUnknown, ConnectionLost)):

@@ -5,10 +5,10 @@ connection yet, or a size of its own, which the console cannot set and databases
 See docs/adr/0010-pause-guard.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
+
+lazy import psycopg
 
 from kbpg.common.errors import KbpgError
 from kbpg.engine.transport import sql
@@ -34,16 +34,12 @@ class PoolFreeze:
 
     def begin(self) -> None:
         """If the console is broken, PAUSE fails too and reports it."""
-        import psycopg
-
         self.is_active = self.is_needed
         with suppress(OSError, psycopg.Error):
             self._set({key: FROZEN[key] for key in self._original}, without_lock=False)
 
     def end(self) -> None:
         """It stays active if that fails."""
-        import psycopg
-
         if self.is_active:
             with suppress(OSError, psycopg.Error, KbpgError):
                 self._set(self._original, without_lock=True)

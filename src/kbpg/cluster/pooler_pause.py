@@ -4,15 +4,15 @@ PAUSE lets transactions finish and closes the server connections while clients w
 failure on one does not delay the clients of another.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
+
+lazy import psycopg
 
 from kbpg.cluster.login_burst import await_end_of_login_burst
 from kbpg.cluster.pool_freeze import PoolFreeze
@@ -169,8 +169,6 @@ SECONDS_PER_CONNECTION = 0.01
 """Added for each server connection: PAUSE closes the idle ones at once, and their exits slow down the primary.
 Measured on two cores: about 200 exits a second."""
 
-Result = TypeVar("Result")
-
 
 class PausePhase(Phase):
     """The guards write the state file, and resume the clients if kbpg dies."""
@@ -214,8 +212,6 @@ class PgBouncerControl:
 
     def prepare_pause(self, doing: str, leaving: str) -> None:
         """Open two connections to each process's console, and start the guard. Raises `HostError`."""
-        import psycopg
-
         # If the pause is extended even further, the guard sends RESUME
         extended_pause = self._time_limit + self._context.inventory.pgbouncer.query_wait_timeout
         seconds = GUARD_START_TIMEOUT + extended_pause + 2 * RESUME_TIMEOUT
@@ -223,7 +219,7 @@ class PgBouncerControl:
         try:
             for_pause = self._stack.enter_context(pgbouncer.open_console(self._host, login, seconds))
             for_resume = self._stack.enter_context(pgbouncer.open_console(self._host, login, seconds))
-            self._processes = list(map(ProcessPause, for_pause.processes, for_resume.processes))
+            self._processes = list(map(ProcessPause, for_pause.processes, for_resume.processes, strict=False))
         except (OSError, psycopg.Error) as error:
             why = f"could not connect to the PgBouncer console: {sql.short_error_message(error)}"
             raise HostError(self.name, why) from error
@@ -252,8 +248,6 @@ class PgBouncerControl:
 
     def wait_until_paused(self, ends: float) -> bool:
         """Return whether all transactions finished by `ends` (monotonic). Raises `HostError` if PAUSE failed."""
-        import psycopg
-
         try:
             return all(parallel_map(lambda process: process.wait_until_paused(ends), self._processes))
         except (OSError, psycopg.Error) as error:
@@ -440,7 +434,9 @@ class PoolerPause:
         for clients in self.each.values():
             clients.close()
 
-    def _run_per_proxy_in_parallel(self, work: Callable[[PgBouncerControl], Result]) -> dict[str, Result]:
+    def _run_per_proxy_in_parallel[Result](
+        self, work: Callable[[PgBouncerControl], Result]
+    ) -> dict[str, Result]:
         """Run `work` for each PgBouncer in parallel. Raises the first `KbpgError` after all have finished."""
         running = {name: run_in_background(work, clients) for name, clients in list(self.each.items())}
         errors = [error for future in running.values() if (error := future.exception())]

@@ -5,8 +5,6 @@ RECONNECT aborts the server logins in progress, and PgBouncer counts those as fa
 and queues its clients, so RECONNECT is sent during a brief pause. The pause does not wait for open transactions.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

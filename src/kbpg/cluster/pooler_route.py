@@ -1,7 +1,5 @@
 """While its own HAProxy is down, and for some seconds afterwards, a PgBouncer uses another proxy's (ADR 0038)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kbpg.common.errors import HostError

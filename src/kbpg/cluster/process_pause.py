@@ -1,11 +1,11 @@
 """PAUSE and RESUME on one PgBouncer process."""
 
-from __future__ import annotations
-
 import re
 import time
 from concurrent.futures import Future
 from contextlib import suppress
+
+lazy import psycopg
 
 from kbpg.cluster.pool_freeze import PoolFreeze
 from kbpg.common.errors import KbpgError
@@ -30,8 +30,6 @@ def await_no_server_login(console: ProcessConsole) -> None:
     PAUSE aborts such a login, and PgBouncer counts that as a failure. After RESUME it then rejects every client
     that is not queued yet, until another login succeeds (`per_loop_pause` and `check_fast_fail` in 1.24.1).
     """
-    import psycopg
-
     # If the console is broken, the next command fails too and reports it
     with suppress(OSError, psycopg.Error), sql.disconnect_after(console.connection, RESUME_TIMEOUT):
         for _ in Poll(LOGIN_TIMEOUT, CONSOLE_POLL_INTERVAL):
@@ -56,8 +54,6 @@ class ProcessPause:
 
     def end_freeze_once_paused(self) -> None:
         """PAUSE is in effect long before its reply, if a transaction is open."""
-        import psycopg
-
         if self._reply is None or not self.freeze.is_active:
             return
         console = self._for_resume
@@ -82,8 +78,6 @@ class ProcessPause:
         return self._send_resume() and not self.freeze.is_active
 
     def _send_resume(self) -> bool:
-        import psycopg
-
         if self._reply is None:
             return True
         if self._reply.done() and ALREADY_PAUSED.search(str(self._reply.exception())):

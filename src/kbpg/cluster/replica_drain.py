@@ -1,7 +1,5 @@
 """Before a replica stops, send new reads elsewhere, and give its sessions the time that `session_rule.py` allows."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress

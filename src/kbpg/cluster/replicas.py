@@ -1,7 +1,5 @@
 """Decide which replicas can be promoted, and whether a replica can safely be stopped or reinitialized."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Restart PostgreSQL on one node through Patroni. For the primary, PgBouncer clients are paused meanwhile."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

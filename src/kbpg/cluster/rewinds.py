@@ -1,7 +1,5 @@
 """Keep a planned switchover from interrupting pg_rewind, which would leave its target unusable."""
 
-from __future__ import annotations
-
 from kbpg.cluster.node_progress import NodeProgress
 from kbpg.common.errors import Refused
 from kbpg.engine.context import Context

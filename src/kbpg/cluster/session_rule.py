@@ -7,8 +7,6 @@ cut it. Any other transaction gets a bounded time, and is then reported and cut.
 `client_pause.py` and `replica_drain.py` keep new work away meanwhile. See docs/adr/0010-pause-guard.md.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace

@@ -1,11 +1,11 @@
 """Keep a planned shutdown of PostgreSQL short, and keep clients paused for as long as it makes progress."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time
 from contextlib import suppress
+
+lazy from psycopg.sql import SQL
 
 from kbpg.cluster.pooler_pause import PoolerPause, pause_time_limit
 from kbpg.common.errors import HostError, Refused
@@ -98,8 +98,6 @@ def try_checkpoint(runtime: Runtime, host: str) -> None:
 
 
 def _time_checkpoint(runtime: Runtime, host: str, expected_seconds: float) -> float:
-    from psycopg.sql import SQL
-
     def execute() -> float:
         began = time.monotonic()
         # checkpointer.sh looks for the process title

@@ -1,7 +1,5 @@
 """Check that PostgreSQL would start with its parameters, and notice when it does not."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Mapping, Sequence

@@ -6,8 +6,6 @@ streams and replays, and Patroni reports `starting`. A former primary is not aff
 its shutdown checkpoint, when no transaction was running.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kbpg.cluster.assessment.queries import PostgresFact

@@ -1,13 +1,14 @@
 """Switch the primary over through Patroni while PgBouncer clients are paused."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
+
+lazy import psycopg
+lazy from psycopg.sql import SQL
 
 from kbpg.cluster.candidate_preparation import await_current_candidate, prepare_candidates
 from kbpg.cluster.client_pause import LENIENT_PAUSE, PauseOptions, pause_clients
@@ -166,8 +167,6 @@ def write_through_proxy(context: Context, proxy: Reader, synchronous: bool = Tru
 
     The connection is closed only on exit, because closing takes longer than the write.
     """
-    import psycopg
-
     user = context.credentials.superuser
     port = context.inventory.ports.primary
     login = context.make_login(user, "superuser_password", "postgres", port)
@@ -182,8 +181,6 @@ def write_through_proxy(context: Context, proxy: Reader, synchronous: bool = Tru
 
 def write_directly(context: Context, node: Reader) -> None:
     """Commit a test write on a db host. Raises `HostError`."""
-    from psycopg.sql import SQL
-
     sql.execute(node, context.superuser_login(), SQL(_TEST_WRITE), seconds=WRITE_TIMEOUT)
 
 
@@ -213,8 +210,6 @@ def await_first_promoted(
 
 def _leaves_recovery(runtime: Runtime, name: str, over: threading.Event) -> bool:
     """Poll over one connection, for up to `WRITE_TIMEOUT`: logins would take CPU time from the promotion."""
-    import psycopg
-
     try:
         with sql.connect(
             runtime.hosts[name], runtime.context.superuser_login(), seconds=WRITE_TIMEOUT
@@ -223,7 +218,7 @@ def _leaves_recovery(runtime: Runtime, name: str, over: threading.Event) -> bool
                 if over.wait(PROMOTION_POLL_INTERVAL):
                     return False
             return True
-    except (OSError, psycopg.Error, HostError):
+    except OSError, psycopg.Error, HostError:
         return False
 
 

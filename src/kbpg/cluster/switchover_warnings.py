@@ -1,7 +1,5 @@
 """What a switchover would lose because it is not replicated: unlogged data, and settings made with ALTER SYSTEM."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from kbpg.cluster import unlogged

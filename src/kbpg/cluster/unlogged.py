@@ -1,7 +1,5 @@
 """Unlogged tables and sequences. They are not replicated, so even a planned switchover resets them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -6,8 +6,6 @@ workflow's module returns what is left, and the session warns about it, refuses 
 workflow, write that function and list it in `cli/session/unfinished.py` or in `SessionHooks`. See also `phases.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -29,8 +29,6 @@ credentials (nothing was changed); 3 `plan` found changes, `config show` found a
 `diagnose` found only warnings. Ctrl-C is 130 (`cli/console.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum
 

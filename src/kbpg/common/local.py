@@ -1,7 +1,5 @@
 """Utilities for the controller: text decoding, the local user, atomic file writes and locks."""
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import errno
@@ -103,8 +101,7 @@ def current_username() -> str:
     """Return the user's name, or the numeric uid if there is none."""
     try:
         return getpass.getuser()
-    except (KeyError, OSError):
-        # KeyError before Python 3.13
+    except OSError:
         return str(os.getuid())
 
 

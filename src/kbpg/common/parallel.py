@@ -7,16 +7,11 @@ Work is either awaited or may be abandoned:
 - `run_in_background` and `call_later` delay neither the caller nor the exit. Use them where a host may hang.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
-from typing import Any, TypeVar
-
-T = TypeVar("T")
-Item = TypeVar("Item")
+from typing import Any
 
 
 def awaited_pool(workers: int) -> Executor:
@@ -24,7 +19,9 @@ def awaited_pool(workers: int) -> Executor:
     return ThreadPoolExecutor(max(1, workers))
 
 
-def parallel_map(work: Callable[[Item], T], items: Iterable[Item], *, limit: int | None = None) -> list[T]:
+def parallel_map[Item, T](
+    work: Callable[[Item], T], items: Iterable[Item], *, limit: int | None = None
+) -> list[T]:
     """Run `work` for all items, at most `limit` at a time, and return the results in order.
 
     Waits for all of them, then raises the exception of the first item that failed, if any. After Ctrl-C it waits
@@ -41,13 +38,13 @@ def parallel_map(work: Callable[[Item], T], items: Iterable[Item], *, limit: int
     return [future.result() for future in futures]
 
 
-class Task(Future[T]):
+class Task[T](Future[T]):
     """The future of work that has a thread of its own."""
 
     thread: threading.Thread
 
 
-def run_in_background(work: Callable[..., T], *arguments: object, unattended: bool = False) -> Task[T]:
+def run_in_background[T](work: Callable[..., T], *arguments: object, unattended: bool = False) -> Task[T]:
     """Start `work`. Nobody reads the result of `unattended` work, so its exception goes to `threading.excepthook`."""
     task: Task[T] = Task()
 

@@ -4,8 +4,6 @@ With `KBPG_FAILPOINT=OPERATION.PHASE`, kbpg kills itself when that phase begins:
 work. `OPERATION.PHASE:3` does so the third time. An unknown name is a usage error that lists all names.
 """
 
-from __future__ import annotations
-
 import importlib
 import itertools
 import os
@@ -16,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from enum import Enum
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 import kbpg
 from kbpg.common.errors import KbpgError, UsageError
@@ -25,7 +23,6 @@ if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
 FAILPOINT_VARIABLE = "KBPG_FAILPOINT"
-State = TypeVar("State", bound="DataclassInstance")
 
 
 @dataclass(frozen=True, eq=False)
@@ -69,7 +66,7 @@ class Progress:
         _pass_failpoint(phase)
 
 
-class RecordedProgress(Progress, Generic[State]):
+class RecordedProgress[State: DataclassInstance](Progress):
     """The progress of an operation with a state file. Every change is saved before it is acted on.
 
     `state` is a frozen dataclass. If phases are recorded, its `phase_field` holds the last one. `save` makes a state

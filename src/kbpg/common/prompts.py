@@ -1,11 +1,10 @@
 """Terminal prompts, and the sudo passwords and unlocked keys of this run, which are kept in memory only."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterable, MutableMapping
 from dataclasses import dataclass, field
+lazy import getpass
 
 from kbpg.common.errors import UsageError
 from kbpg.common.secret import Secret
@@ -26,14 +25,12 @@ running_spinners: set[Callable[[], None]] = set()
 
 def prompt_on_terminal(question: str) -> Secret | None:
     """Prompt without echo, even if standard input is redirected. Return None without a terminal or an answer."""
-    import getpass  # seldom needed
-
     try:
         os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
         for stop in list(running_spinners):
             stop()
         return Secret(getpass.getpass(question)) or None
-    except (OSError, EOFError, UnicodeError):
+    except OSError, EOFError, UnicodeError:
         return None
 
 

@@ -1,7 +1,5 @@
 """Make text from users and servers safe to display."""
 
-from __future__ import annotations
-
 import re
 
 _CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")

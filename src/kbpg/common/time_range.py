@@ -1,7 +1,5 @@
 """Parse the times that users give to options such as `--since` and `--until`."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta
@@ -40,7 +38,7 @@ def parse_time_or_age(text: str, now: datetime) -> datetime | None:
             return now - timedelta(seconds=seconds)
         parsed = datetime.fromisoformat(text)
         return parsed.replace(tzinfo=UTC) if parsed.tzinfo is None else parsed.astimezone(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

@@ -7,8 +7,6 @@ check may depend on it.
 The build runs this file by itself, so it imports only the standard library.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re
@@ -38,7 +36,7 @@ def _checkout_version() -> str | None:
     try:
         commit = _git("log", "-1", "--no-show-signature", "--format=%H")
         changes = _git("status", "--porcelain", "--untracked-files=no")
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     version = _commit_version(commit)
     return f"{version}.dirty" if version and changes else version

@@ -3,8 +3,6 @@
 Imported only when a file is encrypted. No message quotes a key, because the user may have supplied a private one.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import os
@@ -16,6 +14,8 @@ from functools import cache
 from pathlib import Path
 
 import pyrage
+lazy from cryptography.exceptions import InvalidTag, UnsupportedAlgorithm
+lazy from cryptography.hazmat.primitives import serialization as formats
 
 from kbpg.common.errors import EncryptionError
 from kbpg.common.local import EncodingError, decode_text, expand_tilde
@@ -70,7 +70,7 @@ def has_recipients(data: bytes, keys: Iterable[str]) -> bool:
     tags = (b"" if key.startswith("age1") else _ssh_tag(base64.b64decode(key.split()[1])) for key in keys)
     try:
         return _header_tags(data) == sorted(tags)
-    except (ValueError, EncodingError):
+    except ValueError, EncodingError:
         return False
 
 
@@ -105,7 +105,7 @@ def decrypt(path: Path, data: bytes) -> bytes:
         for identities in _find_identities(_header_tags(data), tried):
             if (content := _try_decrypt(data, *identities)) is not None:
                 return content
-    except (pyrage.DecryptError, OSError, ValueError, EncodingError):
+    except pyrage.DecryptError, OSError, ValueError, EncodingError:
         raise EncryptionError(
             f"{path}: cannot be decrypted: it is damaged, or not an age file",
             hint="restore it from git or from a backup",
@@ -213,15 +213,12 @@ def _parse_identities(text: Secret) -> list[object]:
         return [pyrage.ssh.Identity.from_buffer(_convert_to_openssh(text, None).reveal().encode())]
     except TypeError:  # the key has a passphrase
         return []
-    except (ValueError, pyrage.IdentityError):
+    except ValueError, pyrage.IdentityError:
         raise _UnusableKey("not a valid age, Ed25519 or RSA private key") from None
 
 
 def _convert_to_openssh(text: Secret, passphrase: bytes | None) -> Secret:
     """Return a private key unencrypted, in OpenSSH's format. Raises TypeError if it needs a passphrase."""
-    from cryptography.exceptions import InvalidTag, UnsupportedAlgorithm
-    from cryptography.hazmat.primitives import serialization as formats
-
     data = text.reveal().encode()
     load = formats.load_ssh_private_key if b"BEGIN OPENSSH" in data else formats.load_pem_private_key
     try:

@@ -1,7 +1,5 @@
 """The public keys of `build.apt_sources` (RFC 9580)."""
 
-from __future__ import annotations
-
 import base64
 import re
 
@@ -34,7 +32,7 @@ def _dearmor(content: bytes) -> bytes:
     try:
         blocks = re.findall(f"{_BEGIN}(.*?){_END}", decode_text(content, errors="replace"), re.DOTALL)
         return b"".join(base64.b64decode(_HEADER_OR_CHECKSUM.sub("", block)) for block in blocks)
-    except (EncodingError, ValueError):
+    except EncodingError, ValueError:
         return b""
 
 

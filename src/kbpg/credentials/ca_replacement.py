@@ -8,8 +8,6 @@
 The old key may be lost. Each function can be repeated after an interruption, and raises `CredentialsError`.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Read and write the directory of certificates and keys on the controller."""
 
-from __future__ import annotations
-
 import base64
 import ipaddress
 import os

@@ -5,8 +5,6 @@ current ones, and no other service trusts any. The controller and every proxy ke
 certificates. Both sets only grow, so that an outdated copy can neither drop a certificate nor restore one.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Every file is read before the first is changed, and each is removed only after i
 directory is usable after an interruption, and the same command finishes the work.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator, Sequence

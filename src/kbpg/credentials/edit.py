@@ -1,7 +1,5 @@
 """Change one variable in the credentials file, without an editor, which would need an unencrypted copy."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The certificates for an external etcd or syslog receiver, which the user supplies as files on the controller."""
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import dataclass
 from datetime import datetime

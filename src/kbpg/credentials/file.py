@@ -7,8 +7,6 @@ Step 00 amounts to::
     write(path, render(credentials, found))
 """
 
-from __future__ import annotations
-
 import difflib
 import errno
 import os

@@ -1,7 +1,5 @@
 """The public keys to which a credentials directory is encrypted, in a file that `age -R` also reads."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The cluster's credentials, their variable names in the credentials file, and password generation."""
 
-from __future__ import annotations
-
 import re
 import secrets
 import string

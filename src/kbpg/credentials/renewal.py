@@ -3,8 +3,6 @@
 Such a certificate is public and signed by the CA, so every controller can take it from the hosts (ADR 0042).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -6,8 +6,6 @@ new passwords are verified, a single rename replaces the old file. So whenever k
 and every password in use is in one of them.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Callable, Collection, Sequence

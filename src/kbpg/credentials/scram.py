@@ -4,8 +4,6 @@ A verifier lets kbpg set a role's password without sending it, and check a role'
 format is `SCRAM-SHA-256$<iterations>:<salt>$<StoredKey>:<ServerKey>`, with the keys defined in RFC 5802.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

@@ -4,8 +4,6 @@ A credentials directory with a members file is encrypted. Every function accepts
 after an interrupted conversion, or in a checkout that had the plain one. They must then have the same content.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Sequence
@@ -15,6 +13,7 @@ from pathlib import Path
 from kbpg.common.durable import fsync
 from kbpg.common.errors import CredentialsError, EncryptionError, describe_os_error
 from kbpg.common.local import lock_directory, replace_file
+lazy from kbpg.credentials import age, members
 
 SUFFIX = ".age"
 MEMBERS_FILE = "kbpg-members.txt"
@@ -55,8 +54,6 @@ def decode(path: Path, data: bytes) -> bytes:
         )
     if not is_encrypted(path):
         return data
-    from kbpg.credentials import age
-
     content = age.decrypt(path, data)
     plain = plain_path(path)
     if plain.is_file() and plain.read_bytes() != content:
@@ -79,8 +76,6 @@ def recipients(directory: Path, *related: Path) -> list[str]:
     Raises `EncryptionError` if they are unknown although one of the `related` files is encrypted.
     """
     if has_members(directory):
-        from kbpg.credentials import age, members
-
         keys = [member.key for member in members.load(directory / MEMBERS_FILE)]
         age.encrypt(directory, b"", keys)  # fail before the first of several files is changed
         return keys
@@ -119,8 +114,6 @@ def write(path: Path, content: bytes, keys: Sequence[str]) -> None:
 
 
 def write_encrypted(path: Path, content: bytes, keys: Sequence[str]) -> None:
-    from kbpg.credentials import age
-
     file = encrypted_path(path).resolve()
     replace_file(file, age.encrypt(file, content, keys), mode=FILE_MODE)
     fsync(file.parent)

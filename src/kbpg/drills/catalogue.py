@@ -1,7 +1,5 @@
 """All drills, in the order in which `kbpg drill all` runs them. Help, documentation and reports derive from this."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

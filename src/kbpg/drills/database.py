@@ -1,7 +1,5 @@
 """The drill database. The application's role may add objects to it, but cannot replace those that kbpg reads."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from psycopg.sql import SQL, Composed, Identifier

@@ -1,18 +1,13 @@
 """What a capability adds to drills and the soak test."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from kbpg.drills.model import Drill, do_nothing
 from kbpg.drills.observer import DrillCluster
 from kbpg.drills.soak.state import Event, Soak
 from kbpg.engine.capability import HookKind, Hooks
 from kbpg.inventory.model import Inventory
-
-T = TypeVar("T", Drill, Event)
 
 
 @dataclass(frozen=True)
@@ -29,7 +24,7 @@ class DrillHooks(Hooks):
     """Returns why the capability rules out an event, or ""."""
 
 
-def with_additions(core: Sequence[T], additions: Sequence[T]) -> tuple[T, ...]:
+def with_additions[T: (Drill, Event)](core: Sequence[T], additions: Sequence[T]) -> tuple[T, ...]:
     """Insert the capabilities' drills or events among the core's. What a seed selects depends on this order."""
     found = list(core)
     for added in additions:

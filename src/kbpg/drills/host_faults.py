@@ -1,7 +1,5 @@
 """Inject and undo faults on hosts: crash or freeze processes, fill a disk, cut the network or the power."""
 
-from __future__ import annotations
-
 import secrets
 
 from kbpg.common.errors import HostError, KbpgError, NotConverged, UsageError
@@ -17,6 +15,7 @@ from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.operations.patroni_pause import CRASH, FREEZE
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import ClusterFact
+lazy from kbpg.drills.lab.lab import status
 
 # --- Crashed and frozen processes ---
 
@@ -238,8 +237,6 @@ def is_lab_inventory(inventory: Inventory) -> bool:
 
     Queries only the local Docker daemon, not the hosts. Without a daemon, it is not a lab.
     """
-    from kbpg.drills.lab.lab import status
-
     try:
         lab = status(inventory.directory)
     except KbpgError:

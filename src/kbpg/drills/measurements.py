@@ -1,7 +1,5 @@
 """Compute a drill's results from its clients' attempts (downtime, counts, chart data), and save the latest ones."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
@@ -384,7 +382,7 @@ def load_measurements_by_fault(
 def _read_measurements_file(state: Path) -> dict[str, Any]:
     try:
         document = json.loads((state / MEASUREMENTS_FILE).read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return document if isinstance(document, dict) else {}
 
@@ -409,7 +407,7 @@ def _parse_measurement(document: object) -> DrillMeasurement | None:
     try:
         seconds, lost, runs = float(document["seconds"]), int(document["lost"]), int(document["runs"])
         when = datetime.fromisoformat(document["when"])
-    except (KeyError, TypeError, ValueError, OverflowError):
+    except KeyError, TypeError, ValueError, OverflowError:
         return None
     if not math.isfinite(seconds) or seconds < 0 or lost < 0 or runs < 1 or when.tzinfo is None:
         return None

@@ -1,7 +1,5 @@
 """Observe the cluster during a drill, by polling every node over SSH several times a second."""
 
-from __future__ import annotations
-
 import http.client
 import threading
 import time
@@ -195,7 +193,7 @@ class Observer:
             status = node.parse(answer.status, answer.body)
             answer = rest.request(host, "GET", port, cluster.path, timeout=NODE_TIMEOUT)
             members = cluster.parse(answer.status, answer.body)
-        except (OSError, http.client.HTTPException, NotKnown):
+        except OSError, http.client.HTTPException, NotKnown:
             return NodeSample(asked, host.name, None)
         leader = next((member.name for member in members if member.role in ("leader", "standby_leader")), "")
         return NodeSample(asked, host.name, status, leader)
@@ -240,7 +238,7 @@ def routing_problem(drill_cluster: DrillCluster) -> str:
             try:
                 with connect_as_application(drill_cluster.context, str(proxy.address), port) as connection:
                     connection.execute("select 1")
-            except (OSError, psycopg.Error):
+            except OSError, psycopg.Error:
                 return f"could not query the database through {proxy.name} port {port}"
     return ""
 

@@ -1,7 +1,5 @@
 """Select drills and run one: start clients on a healthy cluster, inject the fault, repair it and verify the rows."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Faults in which PostgreSQL's processes hang while Patroni keeps running."""
 
-from __future__ import annotations
-
 from kbpg.common.errors import KbpgError, NotConverged
 from kbpg.common.local import load_host_script
 from kbpg.common.wait import Poll

@@ -3,8 +3,6 @@
 Every drill records its undo steps before it injects the fault, and runs the same steps to repair it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json
@@ -250,7 +248,7 @@ def read_state_file(state: Path, capabilities: Capabilities) -> UndoPlan | None:
         if any(act.kind not in undo_actions(capabilities) for act in acts):
             return None
         return UndoPlan(str(document["drill"]), str(document["target"]), acts)
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
 
 

@@ -1,7 +1,5 @@
 """The drill in which the proxy with the virtual IP address loses its PgBouncer."""
 
-from __future__ import annotations
-
 from kbpg.common.errors import NotConverged, Refused
 from kbpg.common.wait import Poll
 from kbpg.drills.observer import DrillCluster, RunningDrill

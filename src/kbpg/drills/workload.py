@@ -1,7 +1,5 @@
 """The clients that write and read during a drill, and the comparison of their attempts with the stored rows."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

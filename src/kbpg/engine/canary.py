@@ -7,8 +7,6 @@ The write is a WAL message: it needs no table, nothing reads it, and its commit 
 like any other. Each write opens a new connection, because a change may break only new logins.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 import threading
@@ -16,6 +14,8 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+
+lazy import psycopg
 
 from kbpg.common.errors import HostError, WriteOutage
 from kbpg.common.parallel import Task, join_tasks, parallel_map, run_in_background
@@ -80,8 +80,6 @@ class Route:
 
     def try_test_write(self) -> bool:
         """Send one write, and return whether it was committed."""
-        import psycopg
-
         begun = time.monotonic()
         try:
             with sql.connect(self.proxy, self.login, pooled=self.pooled, seconds=WRITE_TIMEOUT) as connection:

@@ -3,13 +3,11 @@
 The entry point puts the `Capabilities` into the `Options`, and the session copies them into the `Context`.
 """
 
-from __future__ import annotations
-
 import pkgutil
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 
 @dataclass(frozen=True)
@@ -52,9 +50,6 @@ class Hooks:
     kind: ClassVar[HookKind]
 
 
-H = TypeVar("H", bound=Hooks)
-
-
 @dataclass(frozen=True, eq=False)
 class Capability:
     """A feature's declaration. It only names its code, so that a command loads no more than it uses."""
@@ -79,7 +74,7 @@ class Capabilities:
     def steps(self) -> list[StepEntry]:
         return [entry for capability in self.members for entry in capability.steps]
 
-    def hooks(self, hook_class: type[H]) -> list[H]:
+    def hooks[H: Hooks](self, hook_class: type[H]) -> list[H]:
         """Import and return the instances of this class, in the order of the capabilities."""
         return [
             _import_hooks(capability.hooks[hook_class.kind], hook_class)
@@ -88,7 +83,7 @@ class Capabilities:
         ]
 
 
-def _import_hooks(location: str, hook_class: type[H]) -> H:
+def _import_hooks[H: Hooks](location: str, hook_class: type[H]) -> H:
     hooks = pkgutil.resolve_name(location)
     if not isinstance(hooks, hook_class):
         raise TypeError(f"{location} is not an instance of {hook_class.__name__}")

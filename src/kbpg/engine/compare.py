@@ -1,7 +1,5 @@
 """Compare the desired state of a resource with its actual state, and collect the results of a run."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol

@@ -5,21 +5,17 @@ There is one kind per transport: `ShellFact` (all facts of a host run in one scr
 value object: if two resources name the same fact, it is queried once.
 """
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property
-from typing import Any, ClassVar, Generic, TypeVar, cast
+from typing import Any, ClassVar, cast
 
 from kbpg.common.errors import HostError
 from kbpg.engine.transport.host import Output, Reader
 from kbpg.engine.transport.rest import REQUEST_TIMEOUT
 from kbpg.engine.transport.sql import Login
-
-T_co = TypeVar("T_co", covariant=True)
 
 UNEXPECTED_RESPONSE = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
 """What malformed output from a host can raise."""
@@ -57,7 +53,7 @@ class NotChecked(FactTimeout):
     """kbpg stopped waiting while the host was still answering other queries: it is slow, not hung."""
 
 
-class Fact(ABC, Generic[T_co]):
+class Fact[T](ABC):  # noqa: B024 (each kind of fact has its own abstract methods)
     """A query, as a frozen dataclass. `live` facts are queried again after any change on any host."""
 
     live: bool = False
@@ -91,7 +87,7 @@ def _camel_case_to_words(name: str) -> str:
     return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()
 
 
-class ShellFact(Fact[T_co]):
+class ShellFact[T](Fact[T]):
     """A shell query. `asks_docker` is set if it hangs when the Docker daemon does."""
 
     asks_docker: ClassVar[bool] = False
@@ -102,11 +98,11 @@ class ShellFact(Fact[T_co]):
         """Return a read-only POSIX sh fragment."""
 
     @abstractmethod
-    def parse(self, output: Output) -> T_co:
+    def parse(self, output: Output) -> T:
         """Parse the fragment's output. Raises `NotKnown`."""
 
 
-class RestFact(Fact[T_co]):
+class RestFact[T](Fact[T]):
     """A GET request to an HTTP service on the host, such as Patroni's REST API."""
 
     port: int
@@ -114,7 +110,7 @@ class RestFact(Fact[T_co]):
     timeout: ClassVar[float] = REQUEST_TIMEOUT
 
     @abstractmethod
-    def parse(self, status: int, body: Any) -> T_co:
+    def parse(self, status: int, body: Any) -> T:
         """Parse the HTTP status and the decoded JSON body. Raises `NotKnown`."""
 
 
@@ -131,7 +127,7 @@ class Condition:
         return value is not None and not self.test(value)
 
 
-class SqlFact(Fact[T_co]):
+class SqlFact[T](Fact[T]):
     """An SQL query, run on the host as `login`. It is skipped where `only_if` is ruled out, to save the login."""
 
     login: Login
@@ -144,23 +140,23 @@ class SqlFact(Fact[T_co]):
         """Return a read-only query."""
 
     @abstractmethod
-    def parse(self, rows: Sequence[tuple[Any, ...]]) -> T_co:
+    def parse(self, rows: Sequence[tuple[Any, ...]]) -> T:
         """Parse the result rows. Raises `NotKnown`."""
 
 
-class CallFact(Fact[T_co]):
+class CallFact[T](Fact[T]):
     """A query in another protocol, such as Raft's, sent over a TCP connection that the host opens."""
 
     @abstractmethod
-    def fetch(self, reader: Reader) -> T_co:
+    def fetch(self, reader: Reader) -> T:
         """Run the query and return its result. Raises `NotKnown`, `OSError` or `HostError`."""
 
 
-class LocalFact(Fact[T_co]):
+class LocalFact[T](Fact[T]):
     """A query of the controller itself."""
 
     @abstractmethod
-    def read(self) -> T_co:
+    def read(self) -> T:
         """Return the current value. Raises `NotKnown`."""
 
 
@@ -228,17 +224,17 @@ class Facts:
     def for_place(self, place: str) -> Facts:
         return Facts(self._knowledge, place)
 
-    def get(self, fact: Fact[T_co], host: str | None = None) -> T_co:
+    def get[T](self, fact: Fact[T], host: str | None = None) -> T:
         """Return the value of `fact` on `host` (default: this place). Raises `NotKnown` with the reason."""
-        return cast(T_co, self._knowledge.get(host or self.here, fact.key))
+        return cast(T, self._knowledge.get(host or self.here, fact.key))
 
-    def get_or_none(self, fact: Fact[T_co], host: str | None = None) -> T_co | None:
+    def get_or_none[T](self, fact: Fact[T], host: str | None = None) -> T | None:
         try:
             return self.get(fact, host)
         except NotKnown:
             return None
 
-    def require(self, fact: Fact[T_co], host: str) -> T_co:
+    def require[T](self, fact: Fact[T], host: str) -> T:
         """Like `get`, but raises `HostError`."""
         try:
             return self.get(fact, host)
@@ -276,7 +272,7 @@ class CountedFacts(Facts):
         super().__init__(facts._knowledge, facts.here)
         self.missed = 0
 
-    def get(self, fact: Fact[T_co], host: str | None = None) -> T_co:
+    def get[T](self, fact: Fact[T], host: str | None = None) -> T:
         try:
             return super().get(fact, host)
         except NotKnown:

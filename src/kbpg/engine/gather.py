@@ -1,7 +1,5 @@
 """Gather facts from all hosts in parallel. Each host gets one shell script, and one SQL session per login."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import time
@@ -9,6 +7,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Executor, Future
 from functools import partial
 from typing import Any
+
+lazy import psycopg
 
 from kbpg.common.errors import HostError
 from kbpg.common.parallel import awaited_pool, parallel_map
@@ -199,8 +199,6 @@ def _query_sql_facts(
 def _connect_and_query(
     reader: Reader, login: Login, pooled: bool, facts: Sequence[SqlFact[object]]
 ) -> FactResults:
-    import psycopg  # takes 0.1 s, which commands without SQL should not pay
-
     answers: FactResults = {}
     connected = False
     seconds = max(POOLED_TIMEOUT if pooled else sql.SESSION_DEADLINE, reader.min_timeout)
@@ -229,8 +227,6 @@ def _connect_and_query(
 
 def _run_fact_queries_at_once(connection: Any, facts: Sequence[SqlFact[object]]) -> FactResults | None:
     """Run the queries in one round trip. Return None if one fails or is slow: that must not affect the others."""
-    import psycopg
-
     statements = [f"set local statement_timeout = {BATCH_STATEMENT_TIMEOUT}", *(fact.query for fact in facts)]
     results = []
     try:
@@ -250,8 +246,6 @@ def _run_fact_queries_at_once(connection: Any, facts: Sequence[SqlFact[object]])
 
 
 def _run_fact_query(connection: Any, fact: SqlFact[object]) -> object:
-    import psycopg
-
     try:
         rows = sql.fetch_rows(connection, fact.query)
     except psycopg.Error as error:

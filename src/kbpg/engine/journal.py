@@ -4,8 +4,6 @@ The first line records who ran which kbpg command (`event: begin`), and the last
 Without the last line, that kbpg was killed or is still running; a running one holds a lock (flock) on the file.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import fcntl
@@ -156,7 +154,7 @@ def parse_journal(name: str, text: str, *, running: bool = False) -> RunRecord:
             continue
         try:
             record = _apply_line_to_record(record, json.loads(line), entries)
-        except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
+        except ValueError, KeyError, TypeError, OverflowError, RecursionError:
             record = replace(record, damaged=record.damaged + 1)
     return replace(record, entries=tuple(sorted(entries, key=lambda entry: entry.time)))
 

@@ -11,8 +11,6 @@ There are three lock files. All are held with flock(2), so the kernel releases t
   take the lock over. Such a command does not wait for this file, so a build or apt cannot delay it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import traceback
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -150,7 +148,7 @@ class HostLocks:
             lock.set_yielding(yields=True)
         try:
             yield require_held
-        except (LockLost, Refused):  # the other command may be the cause
+        except LockLost, Refused:  # the other command may be the cause
             require_held()
             raise
         finally:

@@ -4,8 +4,6 @@ Plan, apply, verify and drift detection all use the same comparison of two flat 
 `Resource.fix`, and the engine decides when to call it.
 """
 
-from __future__ import annotations
-
 import shlex
 import socket
 from abc import ABC, abstractmethod
@@ -13,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from enum import Enum, IntEnum, StrEnum
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
 from kbpg.common.errors import HostError, NotConverged, Refused
 from kbpg.common.wait import Poll
@@ -91,7 +89,6 @@ class RecordingWriter(Writer):
 
 
 RefreshFacts = Callable[[FactsByHost], None]
-T = TypeVar("T")
 
 
 @dataclass
@@ -123,11 +120,11 @@ class Runtime:
         self.refresh(queries)
         return self.facts
 
-    def read(self, fact: Fact[T], host: str) -> T | None:
+    def read[T](self, fact: Fact[T], host: str) -> T | None:
         """Query one fact again, and return its value; None if the query failed."""
         return self.refresh_facts({host: (fact,)}).get_or_none(fact, host)
 
-    def wait_for(
+    def wait_for[T](
         self, fact: Fact[T], host: str, seconds: float, condition: Callable[[T], object] = bool
     ) -> bool:
         """Return whether a fact met the condition in time. Raises `HostError` if the connection is lost."""

@@ -4,8 +4,6 @@ A declaration lists the situations that the command can cope with, and the sessi
 command therefore runs only on a reachable, writable source with current files and nothing else in progress.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import KW_ONLY, dataclass, field, replace

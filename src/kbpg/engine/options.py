@@ -1,7 +1,5 @@
 """The options shared by all commands."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from dataclasses import dataclass, field, replace

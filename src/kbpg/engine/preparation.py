@@ -1,7 +1,5 @@
 """A command's part in opening its session."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ that still differs afterwards fails with `NotConverged`. A difference that a fix
 no longer matches its loaded marker) is found by the next comparison, so there are no handlers or triggers.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
@@ -194,7 +192,7 @@ def _fix_resource(
         host.ran.clear()
     try:
         found.placed.resource.fix(runtime, found.change)
-    except (HostError, LongTransactions):
+    except HostError, LongTransactions:
         raise
     except KbpgError as error:
         error.detail = (*error.detail, *collect_failure_details(found, runtime))

@@ -1,11 +1,11 @@
 """Query the primary for current sessions and lock waits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
+
+lazy import psycopg
 
 from kbpg.cluster.replicas import find_primary
 from kbpg.common.errors import HostError
@@ -50,9 +50,6 @@ class ActiveSession:
     statement: str
 
 
-Session = TypeVar("Session", ActiveSession, Backend)
-
-
 def list_active_sessions(runtime: Runtime) -> list[ActiveSession]:
     """Return the non-idle sessions on the primary, oldest transaction first. Raises `HostError`."""
     rows = query_node(runtime, find_primary(runtime), _SESSIONS_QUERY)
@@ -93,7 +90,7 @@ def find_blocking_sessions(
             yield each, waiting
 
 
-def queue_behind(pid: int, sessions: Sequence[Session]) -> list[Session]:
+def queue_behind[Session: (ActiveSession, Backend)](pid: int, sessions: Sequence[Session]) -> list[Session]:
     queue: list[Session] = []
     reached = {pid}
     while more := [
@@ -106,8 +103,6 @@ def queue_behind(pid: int, sessions: Sequence[Session]) -> list[Session]:
 
 def query_node(runtime: Runtime, node: str, query: str) -> list[tuple[Any, ...]]:
     """Return the rows of a query that runs as the superuser. Raises `HostError`."""
-    import psycopg
-
     host = runtime.hosts[node]
     try:
         with sql.connect(host, runtime.context.superuser_login()) as connection:

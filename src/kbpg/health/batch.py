@@ -1,7 +1,5 @@
 """Query all hosts in parallel with a timeout. A query that hangs is abandoned, and its result is unknown."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 

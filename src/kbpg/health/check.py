@@ -1,7 +1,5 @@
 """Health check definitions: a pure function from a snapshot to observations, and the defaults for its findings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 

@@ -1,7 +1,5 @@
 """Query the hosts for a snapshot."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace

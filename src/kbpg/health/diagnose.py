@@ -1,7 +1,5 @@
 """Run all health checks on a snapshot and reduce their findings to root causes, most severe first."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

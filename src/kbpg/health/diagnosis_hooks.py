@@ -1,7 +1,5 @@
 """What a capability adds to `kbpg diagnose`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

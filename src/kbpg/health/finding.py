@@ -1,7 +1,5 @@
 """Data types for findings: what was observed, why it matters, and how to fix it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum

@@ -1,7 +1,5 @@
 """The first result of `diagnose`: the assessment alone, from the answers that arrive in time."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

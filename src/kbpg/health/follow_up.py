@@ -1,7 +1,5 @@
 """Queries that depend on the results of a first round. Most clusters need none."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 

@@ -3,8 +3,6 @@
 None selects a statement's text, which may contain data.
 """
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Keep waiting for queries that have missed their deadline, to tell a slow host from a hung one."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

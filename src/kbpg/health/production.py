@@ -1,7 +1,5 @@
 """What an inventory lacks for production. These are no faults, so they change no verdict and no exit code."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kbpg.engine.context import Context

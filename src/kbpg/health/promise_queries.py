@@ -3,8 +3,6 @@
 A probe runs only where that round has found no fault. Elsewhere it would wait for a timeout, and delay the report.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Queries that a diagnosis runs in addition to those of the steps: logs, PgBouncer's console, PostgreSQL views."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -67,6 +65,7 @@ from kbpg.steps.resources.live_restore import DaemonFileFact
 from kbpg.steps.resources.probe import Probe
 from kbpg.steps.resources.versions import versions_fact
 from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE
+lazy from kbpg.steps import all_steps
 
 LOG_LINES = 250
 """Lines to read from each container's log. Patroni prints about 75 per attempt to start a damaged PostgreSQL, and
@@ -441,8 +440,6 @@ StepResources = list[tuple["Step", "Placed"]]
 
 def list_step_resources(context: Context) -> StepResources:
     """Return the resources of all steps, except the probes: those cannot drift, and checks replace them."""
-    from kbpg.steps import all_steps
-
     steps = [step for step in all_steps(context.capabilities) if step.name != "diagnostics"]
     return [
         (step, i)

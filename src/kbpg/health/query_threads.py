@@ -1,7 +1,5 @@
 """Run each group of queries in a thread of its own, so that one that hangs can be abandoned."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -1,12 +1,12 @@
 """Repair the findings of `kbpg diagnose`, one at a time."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any, Protocol
+
+lazy from psycopg.sql import SQL, Identifier, Literal
 
 from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.consensus_members import remove_member
@@ -216,8 +216,6 @@ def _restart_postgresql(bench: RepairContext, repair: Repair) -> str:
 
 def _reset_parameter(bench: RepairContext, repair: Repair) -> str:
     """Run ALTER SYSTEM RESET, and reload through Patroni so that it notices a pending restart."""
-    from psycopg.sql import SQL, Identifier
-
     runtime = bench.runtime
     name = repair.parameters["name"]
     host = runtime.hosts[repair.host]
@@ -243,8 +241,6 @@ def _resume_patroni(bench: RepairContext, repair: Repair) -> str:
 
 
 def _resume_wal_replay(bench: RepairContext, repair: Repair) -> str:
-    from psycopg.sql import SQL
-
     runtime = bench.runtime
     sql.execute(
         runtime.hosts[repair.host], runtime.context.superuser_login(), SQL("SELECT pg_wal_replay_resume()")
@@ -282,8 +278,6 @@ def _reconnect_pooler(bench: RepairContext, repair: Repair) -> str:
 
 
 def _create_replication_slot(bench: RepairContext, repair: Repair) -> str:
-    from psycopg.sql import SQL, Literal
-
     runtime = bench.runtime
     leader = repair.parameters["leader"]
     slot = repair.parameters["slot"]

@@ -1,7 +1,5 @@
 """How long to wait for a host that misses a deadline, and the record of what it answered late."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

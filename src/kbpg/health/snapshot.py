@@ -1,12 +1,10 @@
 """A snapshot of the cluster's state, with the accessors that health checks use."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import Assessment, assess
@@ -41,7 +39,6 @@ from kbpg.services.pgbouncer import PgBouncerStatus
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.sessions import Backend
 
-T = TypeVar("T")
 STARTUP_GRACE = 20.0
 """Seconds after a container starts during which PostgreSQL may be recovering and Raft members reconnecting."""
 
@@ -139,14 +136,14 @@ class Snapshot:
 
     # --- Query results ---
 
-    def on_primary(self, fact: Fact[T]) -> T | None:
+    def on_primary[T](self, fact: Fact[T]) -> T | None:
         return self.facts.get_or_none(fact, self.primary)
 
-    def if_queried(self, fact: Fact[T], host: str) -> T | None:
+    def if_queried[T](self, fact: Fact[T], host: str) -> T | None:
         """Return the value of a fact that only some diagnoses query, or None."""
         return self.facts.get_or_none(fact, host) if self.facts.was_queried(fact, host) else None
 
-    def on_nodes(self, fact: Fact[T]) -> dict[str, T]:
+    def on_nodes[T](self, fact: Fact[T]) -> dict[str, T]:
         """Return the fact's value on each db host where it is known."""
         found = {name: self.facts.get_or_none(fact, name) for name in self.connected_db_hosts}
         return {name: value for name, value in found.items() if value is not None}

@@ -1,7 +1,5 @@
 """Collect the cluster's status for `kbpg status`: query all hosts once, within a deadline, and assess the results."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime

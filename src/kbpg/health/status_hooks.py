@@ -1,7 +1,5 @@
 """What a capability adds to the assessment and to `kbpg status`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 

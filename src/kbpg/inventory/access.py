@@ -1,7 +1,5 @@
 """The inventory's keys for access rules: those of a role, the LDAP directory, and custom pg_hba.conf lines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, ClassVar, Literal
 

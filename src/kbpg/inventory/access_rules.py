@@ -5,8 +5,6 @@ whose rule PgBouncer enforces is admitted from the proxies only with a proxy's o
 presents and HAProxy's clients do not have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial

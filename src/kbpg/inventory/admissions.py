@@ -1,7 +1,5 @@
 """Compare sets of access rules: which logins does one admit that the others do not?"""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

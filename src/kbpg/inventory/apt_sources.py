@@ -1,7 +1,5 @@
 """The inventory's additional apt sources."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """The inventory's `backup` section: repositories, schedule and retention."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from types import MappingProxyType

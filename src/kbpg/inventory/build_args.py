@@ -1,7 +1,5 @@
 """Which of `build.args` are known to be no secret. Any other is treated as one."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The inventory's keys for change data capture: publications and logical replication slots."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated
 

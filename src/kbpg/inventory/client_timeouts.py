@@ -1,7 +1,5 @@
 """The timeouts in the connection strings that kbpg prints."""
 
-from __future__ import annotations
-
 KEEPALIVE_OPTIONS = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 4}
 """libpq's options with which a waiting client detects a dead proxy in 30 s, and survives shorter packet loss.
 

@@ -1,7 +1,5 @@
 """What follows from the key `consensus` alone. For the interface to a running store, see `services/consensus.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum

@@ -5,8 +5,6 @@ duplicate keys, deep nesting and multiple documents are rejected with their line
 YAML 1.2 (only `true` and `false` are booleans); words that YAML 1.1 reads as booleans are kept as `Yaml11Boolean`.
 """
 
-from __future__ import annotations
-
 import base64
 import ipaddress
 import re

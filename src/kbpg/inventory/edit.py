@@ -6,8 +6,6 @@ comments of sections that have only comments, as in the shipped inventory. So th
 replaced by the new line for its key.
 """
 
-from __future__ import annotations
-
 import copy
 import difflib
 import json

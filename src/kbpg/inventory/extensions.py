@@ -1,7 +1,5 @@
 """The catalog of extensions that need a package, a preloaded library or settings."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

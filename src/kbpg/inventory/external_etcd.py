@@ -1,7 +1,5 @@
 """The inventory's `external_etcd` section: an etcd that kbpg uses, but does not manage."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The inventory's settings that impair a function of kbpg. They may be intended, so they cause only a warning."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 

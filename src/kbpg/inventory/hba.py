@@ -1,7 +1,5 @@
 """One record of pg_hba.conf or of PgBouncer's HBA file: its text, and the connections that it matches."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterable

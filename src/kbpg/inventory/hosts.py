@@ -1,7 +1,5 @@
 """The hosts of the inventory, and their SSH settings."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal

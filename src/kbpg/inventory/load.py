@@ -1,7 +1,5 @@
 """Load an inventory file into an `Inventory`, or report all its errors at once."""
 
-from __future__ import annotations
-
 import copy
 import difflib
 import os
@@ -392,7 +390,7 @@ def _remove_value_at(data: Any, loc: Loc) -> None:
     for part in loc[:-1]:
         try:
             data = data[part]
-        except (KeyError, IndexError, TypeError):
+        except KeyError, IndexError, TypeError:
             return
     if isinstance(data, dict):
         data.pop(loc[-1], None)

@@ -1,7 +1,5 @@
 """The inventory's `log_shipping` section."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import Field

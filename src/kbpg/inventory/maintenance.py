@@ -1,7 +1,5 @@
 """The inventory's `maintenance` section, and the windows that it describes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -41,7 +39,7 @@ def _load_zone(name: str) -> tzinfo:
 def _validate_time_zone(name: str) -> str:
     try:
         _load_zone(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise ValueError(
             f"expected a name from this machine's tzdata, such as Europe/Paris, got {format_value(name)}"
         ) from None

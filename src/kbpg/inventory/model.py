@@ -1,7 +1,5 @@
 """The inventory's top-level model, with databases, roles and failover presets."""
 
-from __future__ import annotations
-
 import difflib
 import math
 from collections.abc import Mapping
@@ -592,7 +590,7 @@ class Inventory(Section):
             return False
         try:
             public_key = self.resolve_path(f"{self.ssh.key}.pub").read_text(encoding="utf-8")
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         return public_key.endswith(f" {LAB_KEY_COMMENT}\n")
 

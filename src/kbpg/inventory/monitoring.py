@@ -1,7 +1,5 @@
 """The inventory's `monitoring` section: who may scrape the metrics, and which host stores them and sends alerts."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import Field

@@ -4,8 +4,6 @@ tests/contract/test_parameters.py requires each parameter to be here, in `OWN_SE
 or on its list of harmless ones.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass

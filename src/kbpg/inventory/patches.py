@@ -1,7 +1,5 @@
 """Which of the files in templates/patroni/patches an inventory needs. docs/patroni.md has their reasons."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The versions of pgBackRest that kbpg accepts, and the inventory's pin."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 See docs/adr/0041-pgbouncer-processes.md.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The pool sizes of the databases other than the application's (docs/adr/0014-databases-and-roles.md)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

@@ -32,8 +32,6 @@ routing
 tests/unit/inventory/test_prediction.py checks that measured gaps lie within the ranges.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

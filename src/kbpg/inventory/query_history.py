@@ -1,7 +1,5 @@
 """The inventory's `query_history` section."""
 
-from __future__ import annotations
-
 from pydantic import Field
 
 from kbpg.common.units import DAY

@@ -1,7 +1,5 @@
 """The inventory's JSON Schema, for editors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

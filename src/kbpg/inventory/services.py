@@ -1,7 +1,5 @@
 """Inventory sections for the cluster, its services (PostgreSQL, HAProxy, PgBouncer), images and host preparation."""
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The inventory's `site` section: this cluster and a second one are a source and its standby (docs/sites.md)."""
 
-from __future__ import annotations
-
 from pydantic import Field
 
 from kbpg.inventory.document import Loc

@@ -1,7 +1,5 @@
 """The files from which one site's inventory is read: its own, and the one that it shares with the other site."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Generate a new cluster's inventory: the shipped template, with the user's hosts in place of the examples."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass

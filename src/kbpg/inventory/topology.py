@@ -9,8 +9,6 @@ Code asks for the property that it depends on, and does not derive it from a hos
 | `delay`        | no    | no              | no         | no                    |
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """Annotated types for inventory values, with their parsing, validation and JSON Schema."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What the loss of one zone would cost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Explain a login on each port, from the same records that the configuration files are made of."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
 

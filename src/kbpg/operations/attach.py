@@ -5,8 +5,6 @@ socket needs no password (`peer`, see templates/patroni/patroni.yml.j2). The pas
 standard input into a file in the container's memory, which is removed once psql has had time to read it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from itertools import zip_longest

@@ -1,7 +1,5 @@
 """Install, reload and verify certificates where `apply-all`'s steps cannot. `replace_ca.py` gives the order."""
 
-from __future__ import annotations
-
 import http.client
 import ssl
 from collections.abc import Collection, Sequence

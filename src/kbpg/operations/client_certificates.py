@@ -1,8 +1,8 @@
 """Give the proxies a changed list of client certificates, without applying anything else."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
+
+lazy import psycopg
 
 from kbpg.common.errors import HostError, NotConverged
 from kbpg.credentials import client_certificates as store
@@ -104,8 +104,6 @@ def _disconnect_clients(runtime: Runtime, role: str) -> None:
 
 
 def _kill_client(process: pgbouncer.ProcessConsole, client_id: int) -> None:
-    import psycopg
-
     try:
         process.execute(f"KILL_CLIENT {client_id}")
     except psycopg.Error as error:

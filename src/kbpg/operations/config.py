@@ -11,8 +11,6 @@ The order lets `kbpg apply-all` finish the work after an interruption at any poi
 5. Read the effective values from every node, and compare them with PostgreSQL's interpretation from step 1.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """What a rebuild, a migration, a password rotation, an upgrade and a removal do in each consensus store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 

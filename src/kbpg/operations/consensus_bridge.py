@@ -1,7 +1,5 @@
 """The containers that run `templates/consensus/bridge.py` on a db host during a migration of the consensus store."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, replace
 

@@ -5,8 +5,6 @@ The nodes are restarted on the new store one at a time, as in any rolling restar
 Progress is read from the containers, so the same call resumes an interrupted migration.
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial

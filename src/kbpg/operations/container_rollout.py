@@ -1,7 +1,5 @@
 """Run only those parts of the steps that give containers their images, in the steps' order and with their checks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial

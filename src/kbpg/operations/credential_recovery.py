@@ -4,8 +4,6 @@ Patroni's secrets.yml, PgBouncer's userlist.txt and pgBackRest's configuration h
 application's password is not stored anywhere, but a remembered one can be checked against the server's verifier.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Run templates/host/move_data.py on a db host, in a container, because hosts need not have Python."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ Without the volume the link dangles, and Docker does not start the node. Every m
 so mounting an earlier volume does not start it either. The consensus store's data stays where it is.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -13,7 +11,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import PurePosixPath
-from typing import TypeVar
 
 from kbpg.cluster.assessment.host_promises import Service
 from kbpg.cluster.replica_drain import draining_replica
@@ -48,7 +45,6 @@ from kbpg.steps.resources.files import ListingFact
 from kbpg.steps.resources.preflight.hardware import IN_MEMORY_FILE_SYSTEMS
 from kbpg.steps.resources.rolling import OneNodeAtATime
 
-T = TypeVar("T")
 JOURNAL = ".kbpg-move"  # also in templates/host/move_data.py
 """This file is in the new directory until the move has finished."""
 SPACE_FACTOR = 1.2
@@ -277,6 +273,6 @@ def _finish(runtime: Runtime) -> None:
     OneNodeAtATime(runtime.context).after_change(runtime, Impact.RESTART)
 
 
-def _read(runtime: Runtime, fact: Fact[T]) -> T:
+def _read[T](runtime: Runtime, fact: Fact[T]) -> T:
     """Raises `NotKnown`."""
     return runtime.refresh_facts({runtime.place: (fact,)}).get(fact)

@@ -1,7 +1,5 @@
 """Clear etcd's alarm NOSPACE by discarding its history. No key is deleted."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import ExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """What `kbpg upgrade` and `kbpg destroy` do in an external etcd."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Manual failover when Patroni elects no primary: compare the WAL positions, then call its `/failover`."""
 
-from __future__ import annotations
-
 import http.client
 
 from kbpg.cluster.node_progress import poll_while_advancing

@@ -4,8 +4,6 @@ The request goes through a replica, because a hung disk may block SSH logins and
 replica is promoted before the leader lock has been released or has expired.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -1,8 +1,8 @@
 """Repair one damaged file of a data directory, instead of replacing the node's data."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
+
+lazy from psycopg.sql import SQL, Literal
 
 from kbpg.cluster.assessment.promises import Outcome
 from kbpg.cluster.replicas import find_primary
@@ -109,8 +109,6 @@ def rewrite_state_file(runtime: Runtime, host: str, file: str) -> str:
 
 def _write_state_files(runtime: Runtime, host: str, slot: str | None) -> None:
     """A replica's CHECKPOINT does nothing until it has replayed a new one of the primary."""
-    from psycopg.sql import SQL
-
     login = runtime.context.superuser_login()
     primary = find_primary(runtime)
     sql.execute(runtime.hosts[primary], login, SQL("CHECKPOINT"), seconds=CHECKPOINT_TIMEOUT)
@@ -136,8 +134,6 @@ def mark_slot_dirty(slot: str) -> Composed:
 
     A logical slot is advanced to where it is. A physical one must move, but retains whole WAL segments.
     """
-    from psycopg.sql import SQL, Literal
-
     return SQL(
         "SELECT pg_catalog.pg_replication_slot_advance(slot_name, coalesce(confirmed_flush_lsn, restart_lsn + 1))"
         " FROM pg_catalog.pg_replication_slots WHERE slot_name = {} AND NOT active"

@@ -1,7 +1,5 @@
 """What a capability adds to the core's operations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ This precedes the steps, which would lock those hosts out. It works on a context
 and the unlisted ones, and every part of it can be repeated. See docs/adr/0032-changing-the-layout.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

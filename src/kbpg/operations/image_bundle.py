@@ -3,8 +3,6 @@
 The file is a tar archive of `images.json`, which identifies the images, and `images.tar.gz` from `docker save`.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import tarfile

@@ -4,8 +4,6 @@ An image is recorded as current only after the cluster was verified with it. So 
 or `apply-all` returns the containers to an image that is known to work.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Update the container images, and find the revision to roll back to."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 

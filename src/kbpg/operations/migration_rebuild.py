@@ -4,8 +4,6 @@ No node is started before all have stopped. The migration is recorded as finishe
 an interrupted rebuild starts over.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from kbpg.cluster.consensus_members import read_consensus

@@ -1,7 +1,5 @@
 """Packages whose installation has not finished. apt counts them as upgraded, but their host may not boot."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

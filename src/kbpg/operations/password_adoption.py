@@ -6,8 +6,6 @@ and POSTGRES_APP_PASS is completed from the hosts. The same applies to the backu
 unreadable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 

@@ -26,8 +26,6 @@ change, so the same calls finish an interrupted rotation:
 With two sites, each step is applied at the source and then at the standby, and the PgBouncers of both are paused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Each endpoint is tried with the new password until it is accepted, and then with
 Retries are needed: a reload waits for Patroni's next HA cycle, and a replica replays ALTER ROLE with a delay.
 """
 
-from __future__ import annotations
-
 import http.client
 import time
 from collections import defaultdict
@@ -14,6 +12,8 @@ from concurrent.futures import FIRST_COMPLETED, wait
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
+
+lazy import psycopg
 
 from kbpg.cluster.patroni_change import UNAUTHORIZED
 from kbpg.common.errors import HostError, NotConverged
@@ -277,8 +277,6 @@ def _sql_endpoint(
 ) -> LoginEndpoint:
 
     def accepts_password(password: Secret) -> bool:
-        import psycopg
-
         try:
             return sql.accepts_password(
                 runtime.hosts[host],

@@ -4,8 +4,6 @@ A pause requested by kbpg carries a marker until every responding node has confi
 unexpected pause that Raft applied late, after `kbpg pause` had already failed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime

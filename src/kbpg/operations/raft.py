@@ -5,13 +5,11 @@ the primary, and the others join one by one. A state file on every host marks th
 next run can finish an interrupted one, based on the observed state and not on a record of completed steps.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import yaml
 
@@ -247,8 +245,6 @@ PROMOTION_TIMEOUT = 120.0
 AUTO_JOIN_SECONDS = 5.0
 """Seconds for a partner to join by itself before it is added explicitly."""
 
-Result = TypeVar("Result")
-
 
 class RaftRebuildPhase(Phase):
     """The state file exists during all of them."""
@@ -375,7 +371,7 @@ class Rebuild:
 
         return self._run_on_each_host(read_host_position)
 
-    def _run_on_each_host(self, work: Callable[[str], Result]) -> dict[str, Result]:
+    def _run_on_each_host[Result](self, work: Callable[[str], Result]) -> dict[str, Result]:
         return dict(zip(self.names, parallel_map(work, self.names), strict=True))
 
     # --- Execution ---

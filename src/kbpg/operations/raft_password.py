@@ -24,13 +24,11 @@ If a long transaction prevents step 2, A returns to the old password, so that fa
 Progress is read from the members themselves, so the same call finishes an interrupted rotation.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from threading import Event
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from kbpg.cluster import consensus_members
 from kbpg.cluster.client_pause import PauseOptions, pause_clients
@@ -194,8 +192,6 @@ docker exec "$1" sh -c "$2" || echo "PostgreSQL did not stop cleanly" >&2
 docker restart -t 0 "$1"
 """
 _FREEZE_AND_STOP_SCRIPT = f'{FREEZE} && pg_ctl stop -D "$PGDATA" -m fast -s -t {PRIMARY_STOP_TIMEOUT}'
-
-T = TypeVar("T")
 
 
 class WritePatroniFiles(Protocol):
@@ -499,7 +495,7 @@ def _read_primary_and_replicas(runtime: Runtime) -> tuple[str, dict[str, Streami
     return leader, streaming_replicas(facts, node, leader, runtime.context.db_names)
 
 
-def _await_condition(
+def _await_condition[T](
     runtime: Runtime, what: str, seconds: float, check: Callable[[], T], host: str = ""
 ) -> T:
     """Return the first true result of `check`. On timeout, raises `NotConverged` with `what` and the log of `host`.

@@ -1,7 +1,5 @@
 """Reboot one host while the others keep serving."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection, Sequence

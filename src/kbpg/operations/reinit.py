@@ -1,7 +1,5 @@
 """Reinitialize a replica from the primary, either through Patroni or by moving its old data aside."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ Each stage is a state of the controller's files (`credentials/ca_replacement.py`
 The next one begins only when every site that takes part has the last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Restart PostgreSQL on one node after another, with the same health checks as any rollout."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 

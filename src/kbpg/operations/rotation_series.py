@@ -4,8 +4,6 @@ A rotation writes the new file, puts its passwords into effect (`password_rotati
 file with it. If it fails in between, both files are kept.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ Their data directories are renamed while Patroni is stopped, because it would re
 remaining primary has the leader lock: only then does it accept one that is on an older timeline.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ PostgreSQL stops replaying when the primary's `HOT_STANDBY_LIMITS` exceed its ow
 image first, and must admit the source's new hosts. Only roles and databases need the source first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial

@@ -5,8 +5,6 @@ A remaining member's keys are not used: they may be outdated, and name a leader 
 later commits.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from kbpg import steps

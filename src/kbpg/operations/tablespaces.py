@@ -1,7 +1,5 @@
 """Empty a replica's tablespace directories for a clone: pg_basebackup refuses a location that is not empty."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from pathlib import PurePosixPath
 

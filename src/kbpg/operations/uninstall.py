@@ -5,8 +5,6 @@ data that the replicas have, and a cluster with kept data restarts from it. Conf
 removed before its ownership record, so an interrupted run leaves no data of unknown origin.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Call an agent on a host. `kbpg.on_host.protocol` describes what is exchanged."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Package code that runs on the hosts as one zip file."""
 
-from __future__ import annotations
-
 import io
 import zipfile
 from collections.abc import Sequence

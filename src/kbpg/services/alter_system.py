@@ -1,7 +1,5 @@
 """Settings made with ALTER SYSTEM. They override the inventory on one node, and are not replicated."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Whether a builder can get the base images and packages that the image builds need."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Follow a db host's checkpointer from the controller, and stop its container without interrupting it."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """How many clients a proxy's PgBouncer accepts."""
 
-from __future__ import annotations
-
 from kbpg.engine.facts import Fact, Facts
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.rules.proxy_limits import (

@@ -1,11 +1,11 @@
 """The sessions of applications on the nodes, and the proxies through which they have connected."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
+
+lazy from psycopg.sql import SQL
 
 from kbpg.common.text import escape_unprintable
 from kbpg.engine.facts import NotKnown, SqlFact, merge_facts
@@ -176,8 +176,6 @@ def terminate_transactions(runtime: Runtime, sessions: Sequence[ClientSession]) 
 
     Unlike a cancel request, this never acknowledges a commit that is waiting for the synchronous standby.
     """
-    from psycopg.sql import SQL
-
     for node in dict.fromkeys(each.node for each in sessions):
         statements = [terminate_statement(each.backend, wait=False) for each in sessions if each.node == node]
         sql.execute(runtime.hosts[node], runtime.context.superuser_login(), SQL("; ".join(statements)))

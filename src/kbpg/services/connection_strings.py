@@ -1,7 +1,5 @@
 """Connection settings for clients, in the format of each driver."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping

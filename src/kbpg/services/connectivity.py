@@ -1,7 +1,5 @@
 """Check that the hosts can reach the required ports on each other, and detect which firewall blocks them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal
@@ -22,7 +20,7 @@ def is_listening(host: Reader, address: str, port: int, timeout: float = 3.0) ->
     """Return whether `host` can connect to that port."""
     try:
         host.open_tcp(port, address=address, timeout=timeout).close()
-    except (ConnectionError, TimeoutError):
+    except ConnectionError, TimeoutError:
         return False
     return True
 

@@ -4,8 +4,6 @@ The first two have one member on each voter. Higher layers add their part of the
 and `operations/consensus.py`. No other module may ask which store is in use.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

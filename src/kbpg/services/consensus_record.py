@@ -1,7 +1,5 @@
 """Which consensus store the installed cluster uses. It differs from the inventory's until `apply-all` migrates it."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """Read a container's files without calling Docker, which would slow down `kbpg status`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Read, set and remove one setting in Docker's daemon.json, preserving every other byte."""
 
-from __future__ import annotations
-
 import codecs
 import json
 import re

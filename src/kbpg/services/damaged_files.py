@@ -1,7 +1,5 @@
 """Find the file of the data directory that a message of the restart probe, or of PostgreSQL's start, is about."""
 
-from __future__ import annotations
-
 import re
 
 BASE_CONF = "postgresql.base.conf"

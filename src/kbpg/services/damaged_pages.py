@@ -3,8 +3,6 @@
 The counter in pg_stat_database cannot do either. It names no relation, outlasts the repair, and is lost in a crash.
 """
 
-from __future__ import annotations
-
 import base64
 import shlex
 from collections.abc import Mapping, Sequence

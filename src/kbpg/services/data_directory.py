@@ -1,7 +1,5 @@
 """Inspect the data directory of a db host, read-only and without PostgreSQL, and check which cluster owns it."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from dataclasses import dataclass, replace
@@ -29,7 +27,7 @@ def parse_json_object(text: str | None) -> dict[str, Any]:
     """Parse a JSON object; return {} if it is missing or invalid."""
     try:
         found = json.loads(text or "{}")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return found if isinstance(found, dict) else {}
 

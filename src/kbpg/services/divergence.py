@@ -1,7 +1,5 @@
 """Where the WAL of several primaries has diverged, and how much each has written since."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,13 +1,11 @@
 """Inspect the containers and images of a host, in a single Docker call."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from abc import abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from kbpg.engine.facts import UNEXPECTED_RESPONSE, NotKnown, ShellFact
 from kbpg.engine.transport.host import SAME_OUTPUT, CombinedQueries, Output, Reader
@@ -31,8 +29,6 @@ from kbpg.services.layout import (
     RAFT_VOTER,
     WAL_STREAM,
 )
-
-T = TypeVar("T")
 
 LABEL_INPUTS = "kbpg.inputs"
 """Image label, inherited by containers: the digest of the image's build inputs."""
@@ -109,7 +105,7 @@ def _probe_fragment(probe: ContainerProbe[Any]) -> str:
     return f"({locate}; {probe.shortcut}) 2>/dev/null || (eval {shlex.quote(probe.script)}); s=$?"
 
 
-class ContainerProbe(ShellFact[T]):
+class ContainerProbe[T](ShellFact[T]):
     """A query of one container, whose `script` uses `docker exec` or `docker logs`.
 
     Either costs ten times as much as reading the container's files from the host, so a batch tries that first.

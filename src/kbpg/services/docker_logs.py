@@ -1,7 +1,5 @@
 """Read a container's log like `docker logs`, but also past the zero bytes that a power loss leaves in it."""
 
-from __future__ import annotations
-
 from kbpg.common.local import load_host_script
 
 DOCKER_LOGS_FUNCTION = load_host_script("docker-logs.sh")

@@ -1,7 +1,5 @@
 """A client for etcd's JSON API, and the queries of the member that kbpg runs on a db host."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import http.client
@@ -172,7 +170,7 @@ def reaches_peer(host: Reader, timeout: float, peer: str) -> bool:
                 return True
             connection.request("GET", "/raft/probing")
             return connection.getresponse().status == http.client.OK
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False
 
 

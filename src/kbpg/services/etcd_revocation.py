@@ -5,8 +5,6 @@ It reads a certificate revocation list (CRL) for each connection. The db hosts r
 seen, because the controller keeps only the current ones.
 """
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """An etcd that kbpg does not manage, as a db host sees it. kbpg has only Patroni's privileges there."""
 
-from __future__ import annotations
-
 import base64
 import threading
 import time
@@ -9,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, as_completed, wait
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from kbpg.common.parallel import run_in_background
@@ -28,7 +26,6 @@ from kbpg.services.quorum import Consensus, ConsensusMember, ConsensusSummary, M
 if TYPE_CHECKING:
     from kbpg.credentials.external_services import ExternalCertificates
 
-T = TypeVar("T")
 NOT_MANAGED = "kbpg does not manage the members of an external etcd"
 CLIENT_FILE = "client.pem"
 """In `Layout.etcd_client_dir`. The certificate and its key share a file, so that they are replaced together."""
@@ -233,7 +230,7 @@ class ExternalEtcdFact(MemberFact):
             client.change("kv/deleterange", _key_range(self.prefix))
 
 
-def _wait_for_responses(requests: Sequence[Future[T]], timeout: float) -> set[Future[T]]:
+def _wait_for_responses[T](requests: Sequence[Future[T]], timeout: float) -> set[Future[T]]:
     """Return the finished requests. Once one has succeeded, a dead endpoint costs only `GRACE`."""
     started = time.monotonic()
     with suppress(TimeoutError):

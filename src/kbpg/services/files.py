@@ -1,7 +1,5 @@
 """Read the owner, mode and contents of files on a host."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 import shlex

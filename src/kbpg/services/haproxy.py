@@ -1,7 +1,5 @@
 """Read the status of HAProxy's servers from its CSV statistics and its admin socket."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

@@ -1,7 +1,5 @@
 """What a capability adds to the core's use of the services. `status` loads these, so they must import little."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The probes that run in a service's container (templates/host/verify-service.sh), and their stored results."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The Debian packages and the other software in an image."""
 
-from __future__ import annotations
-
 import re
 
 from kbpg.engine.transport.host import Writer

@@ -1,7 +1,5 @@
 """The certificates that the hosts have, and whether the controller's files can work with them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Indexes that a failed or interrupted command has left invalid, and the statements that repair them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Connection settings as a Kubernetes Secret, with the type and the key names that CloudNativePG uses."""
 
-from __future__ import annotations
-
 import base64
 import re
 from dataclasses import replace

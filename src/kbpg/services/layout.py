@@ -1,7 +1,5 @@
 """Paths on the hosts, and the names that several steps share."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from kbpg.inventory.pooler_processes import (

@@ -3,8 +3,6 @@
 The hosts remember them: the last line of a rule rejects the role, and that line stays (docs/access.md).
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Facts about a host: its operating system, memory, CPUs, disks and clock."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import time

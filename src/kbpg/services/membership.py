@@ -4,8 +4,6 @@ Patroni's configuration on each host names all db hosts and proxies until step 0
 removal is found again. A db host that returns later is found as a member of the consensus store.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 

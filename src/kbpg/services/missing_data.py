@@ -4,8 +4,6 @@ An empty directory shows nothing: the volume may be locked, and return with comm
 Only the user can declare that data lost. See docs/adr/0034-first-primary.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The package `kbpg.on_host.node` as the one file that is shipped to the db hosts, and the command that runs it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache
 from pathlib import PurePosixPath

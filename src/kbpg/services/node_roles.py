@@ -1,7 +1,5 @@
 """The part of a node's configuration that follows from its role in the topology."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from kbpg.services import postgres

@@ -1,7 +1,5 @@
 """Starting containers, and the long-running processes in Patroni's. Read from /proc, as neither may respond yet."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from dataclasses import dataclass, replace

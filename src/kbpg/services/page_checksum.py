@@ -3,8 +3,6 @@
 pg_checksums needs a stopped server, and reading a damaged page through SQL would count as another failure.
 """
 
-from __future__ import annotations
-
 import struct
 from functools import reduce
 from operator import xor
@@ -35,6 +33,6 @@ def _compute_checksum(page: bytes, block: int) -> int:
     final_rows = bytes(2 * row.size)
     sums = list(_INITIAL_SUMS)
     for words in row.iter_unpack(without_checksum + final_rows):
-        mixed = map(xor, sums, words)
+        mixed = map(xor, sums, words, strict=True)
         sums = [((each * _FNV_PRIME) ^ (each >> 17)) & 0xFFFFFFFF for each in mixed]
     return reduce(xor, sums, block) % 65535 + 1

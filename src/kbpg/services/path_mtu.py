@@ -1,7 +1,5 @@
 """Detect paths between the hosts that drop full-size packets. Connections open there, and hang on large messages."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass
 

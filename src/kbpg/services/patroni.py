@@ -1,7 +1,5 @@
 """Patroni's dynamic configuration, and the node and cluster status from its REST API."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Which pgBackRest the hosts run, and which versions a new build of the Patroni image may have (ADR 0046)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kbpg.engine.facts import Facts, FactsByHost

@@ -3,15 +3,15 @@
 Each process has its own console, and the shared port leads to a random one. `open_console` reaches all.
 """
 
-from __future__ import annotations
-
 import time
 from abc import abstractmethod
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+lazy import psycopg
 
 from kbpg.common.errors import HostError
 from kbpg.common.parallel import parallel_map
@@ -23,13 +23,10 @@ from kbpg.inventory.pooler_processes import PoolerProcess, pooler_processes
 from kbpg.inventory.types import POOLER_ROLE
 
 if TYPE_CHECKING:
-    import psycopg
-
     from kbpg.engine.context import Context
     from kbpg.engine.transport.host import Reader
 
 
-T = TypeVar("T")
 Row = dict[str, Any]
 
 RESUME_COMMANDS: Final = ("RESUME", "ENABLE")
@@ -47,7 +44,7 @@ class ProcessConsole:
     """A connection to the console of one process. Its methods raise `psycopg.Error`."""
 
     host: Reader
-    connection: psycopg.Connection[Any]
+    connection: sql.Connection
     process: PoolerProcess
 
     def execute(self, command: str) -> None:
@@ -90,8 +87,6 @@ def open_console(host: Reader, login: Login, seconds: float = sql.SESSION_DEADLI
 
     Their number comes from PgBouncer, because the inventory's may not have been applied yet.
     """
-    import psycopg
-
     with ExitStack() as stack:
 
         def connect(address: str | None) -> ProcessConsole:
@@ -116,14 +111,14 @@ def open_console(host: Reader, login: Login, seconds: float = sql.SESSION_DEADLI
         yield AdminConsole(parallel_map(connect_to, pooler_processes(first.process.count)))
 
 
-def _identify_process(connection: psycopg.Connection[Any]) -> PoolerProcess:
+def _identify_process(connection: sql.Connection) -> PoolerProcess:
     for row in fetch_show_rows(connection, "CONFIG"):
         if row.get("key") == "unix_socket_dir":
             return PoolerProcess.from_socket_directory(str(row["value"]))
     return PoolerProcess()
 
 
-def fetch_show_rows(connection: psycopg.Connection[Any], what: str) -> list[Row]:
+def fetch_show_rows(connection: sql.Connection, what: str) -> list[Row]:
     """Return the rows of SHOW `what`, by column. Raises `psycopg.Error`."""
     cursor = connection.execute(f"SHOW {what}".encode())
     names = [column.name for column in cursor.description or ()]
@@ -133,8 +128,6 @@ def fetch_show_rows(connection: psycopg.Connection[Any], what: str) -> list[Row]
 @contextmanager
 def console_for(context: Context, host: Reader, command: str) -> Iterator[AdminConsole]:
     """Open the console. Any failure is raised as a `HostError` that names `command`."""
-    import psycopg
-
     try:
         with open_console(host, console_login(context)) as console:
             yield console
@@ -223,7 +216,7 @@ def client_addresses(clients: Sequence[Row], servers: Sequence[Row]) -> dict[Ser
 
 
 @dataclass(frozen=True)
-class ConsoleFact(CallFact[T]):
+class ConsoleFact[T](CallFact[T]):
     """Something that is read from all processes. It is unknown if one of them does not respond."""
 
     login: Login
@@ -233,8 +226,6 @@ class ConsoleFact(CallFact[T]):
     def read(self, console: AdminConsole) -> T: ...
 
     def fetch(self, reader: Reader) -> T:
-        import psycopg
-
         started = time.monotonic()
         try:
             with open_console(reader, self.login) as console:

@@ -5,8 +5,6 @@ formulas of PgTune (https://github.com/le0pard/pgtune, web application on SSDs),
 (patroni/postgresql/config.py) for lower bounds.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection, Mapping
@@ -240,7 +238,7 @@ def _numeric_parameter(own: Mapping[str, Parameter], name: str, usual: float) ->
     """Return an inventory parameter as a number; `usual` if it is missing or not numeric."""
     try:
         return float(own[name])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return usual
 
 

@@ -1,7 +1,5 @@
 """A node's prepared transactions, and the command that rolls one back."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

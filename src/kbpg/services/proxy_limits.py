@@ -1,7 +1,5 @@
 """Limits that HAProxy's and PgBouncer's configuration files share with the code."""
 
-from __future__ import annotations
-
 from kbpg.inventory.model import Inventory
 
 CHECK_CONNECTIONS = 40

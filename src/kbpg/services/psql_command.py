@@ -1,9 +1,9 @@
 """The `kbpg psql` commands that remedies print."""
 
-from __future__ import annotations
-
 import re
 import shlex
+
+lazy from psycopg.conninfo import make_conninfo
 
 
 def kbpg_psql_command(*statements: str, database: str = "postgres", host: str = "") -> str:
@@ -11,8 +11,6 @@ def kbpg_psql_command(*statements: str, database: str = "postgres", host: str = 
 
     The owner of any other `database` chooses its search path, so statements there must qualify every name.
     """
-    from psycopg.conninfo import make_conninfo
-
     words = [
         "{kbpg} psql",
         *([f"--host {host}"] if host else []),

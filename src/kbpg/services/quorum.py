@@ -1,7 +1,5 @@
 """The members of a consensus store, and their quorum. `external_etcd.py` overrides what differs there."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, ClassVar

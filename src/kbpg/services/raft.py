@@ -5,8 +5,6 @@ Messages are zlib-compressed pickles, encrypted with a key derived from the Raft
 accepts only plain values and the class of a node's address.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 import os
@@ -162,7 +160,7 @@ def _send_command(reader: Reader, port: int, password: Secret, words: list[str],
     except OSError as error:
         kind = ConnectTimeout if isinstance(error, TimeoutError) else NotKnown
         raise kind(f"Raft on port {port}: {str(error) or type(error).__name__}") from None
-    except (InvalidToken, zlib.error, pickle.UnpicklingError, struct.error):
+    except InvalidToken, zlib.error, pickle.UnpicklingError, struct.error:
         raise RaftPasswordMismatch(f"Raft on port {port} uses another password") from None
     except MALFORMED_RESPONSE_ERRORS as error:
         raise NotKnown(f"Raft on port {port}: {_describe_bad_response(error)}") from None

@@ -1,7 +1,5 @@
 """The container registries that base images come from."""
 
-from __future__ import annotations
-
 import re
 
 _DOCKER_HUB = "registry-1.docker.io"

@@ -1,7 +1,5 @@
 """What shows, without a replica's log, whether its WAL can be continued from the primary's."""
 
-from __future__ import annotations
-
 import shlex
 import struct
 from collections.abc import Mapping, Sequence

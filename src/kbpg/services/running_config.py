@@ -1,7 +1,5 @@
 """Read the names and passwords that a running Patroni or PgBouncer uses, even if kbpg did not configure it."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex
@@ -99,11 +97,9 @@ class WrittenSecretsFact(ShellFact[RunningPatroniConfig | None]):
             return None
         if not output.ok:
             raise NotKnown(f"could not read {self.path}: {output.stderr.strip()}")
-        import yaml
-
         try:
             return _parse_secrets_file(output.stdout)
-        except (yaml.YAMLError, LookupError, TypeError, ValueError):
+        except yaml.YAMLError, LookupError, TypeError, ValueError:
             return None
 
 

@@ -5,8 +5,6 @@ wait for its replacement. Once that is running, a background job on the host com
 container. Until then the log is read from the renamed container, even if the host went down in between.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ A changed script is always installed, but only a changed `revision` restarts the
 a script causes no restart. tests/unit/services/test_script_revisions.py fails until each edit has been classified.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 

@@ -1,7 +1,5 @@
 """Which cluster serves clients while the db hosts form two."""
 
-from __future__ import annotations
-
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
 from kbpg.services.consensus_record import record_facts, with_installed_store

@@ -1,7 +1,5 @@
 """Settings made with ALTER ROLE and ALTER DATABASE."""
 
-from __future__ import annotations
-
 from kbpg.inventory.parameter_effects import EFFECTS, Sessions
 from kbpg.services.alter_system import quote_parameter_name
 from kbpg.services.templates import sql_identifier

@@ -1,7 +1,5 @@
 """A node's sessions, without the text of their statements, and the commands that terminate them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

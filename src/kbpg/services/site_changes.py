@@ -1,7 +1,5 @@
 """A site's role, and the changes that the other site has missed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from contextlib import suppress

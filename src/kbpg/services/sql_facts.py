@@ -1,7 +1,5 @@
 """SQL queries that several resources and checks share."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

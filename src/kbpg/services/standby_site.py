@@ -1,7 +1,5 @@
 """What a second site adds to Patroni's dynamic configuration."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kbpg.inventory.model import Inventory

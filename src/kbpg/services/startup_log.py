@@ -1,7 +1,5 @@
 """Find out from its log why PostgreSQL does not start."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

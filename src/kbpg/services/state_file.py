@@ -1,13 +1,11 @@
 """State files on hosts, in which resumable operations record their progress."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from kbpg.common.errors import HostError, Refused
 from kbpg.engine.context import Context
@@ -21,10 +19,6 @@ from kbpg.services.layout import host_paths
 class _HasSerial(Protocol):
     @property
     def serial(self) -> float: ...
-
-
-State = TypeVar("State")
-Copy = TypeVar("Copy", bound=_HasSerial)
 
 
 class DamagedState(Refused):
@@ -62,7 +56,7 @@ class StateFile:
         """Return the hosts that are known to have the file."""
         return [name for name in self.facts_by_host(context) if facts.get_or_none(self.fact(context), name)]
 
-    def copies(
+    def copies[State](
         self, context: Context, facts: Facts, hosts: Iterable[str], parse: Callable[[str], State]
     ) -> dict[str, State | None]:
         """Return the state on each host that responded, None where it is absent. Raises `DamagedState`."""
@@ -74,7 +68,7 @@ class StateFile:
                 found[name] = parse(file.text or "") if file else None
             except NotKnown:
                 continue
-            except (KeyError, TypeError, ValueError, RecursionError):
+            except KeyError, TypeError, ValueError, RecursionError:
                 damaged.append(name)
         if damaged:
             raise DamagedState(damaged, self.path(context), found)
@@ -113,7 +107,7 @@ class StateFile:
                 self.remove(runtime.context, _connected_host(runtime, name))
 
 
-def newest_of(copies: Iterable[Copy | None]) -> Copy | None:
+def newest_of[Copy: _HasSerial](copies: Iterable[Copy | None]) -> Copy | None:
     """Return the first copy with the highest `serial`: a host that was down has missed the later writes."""
     return max(filter(None, copies), key=lambda copy: copy.serial, default=None)
 

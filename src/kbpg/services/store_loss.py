@@ -1,7 +1,5 @@
 """Recognize a consensus store that has lost its data or Patroni's keys."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kbpg.engine.context import Context

@@ -1,7 +1,5 @@
 """The temporary files of queries: their limit in a new cluster, and which sessions have them."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Each value is escaped by the filter for its target language. Using a `Secret` wi
 `***` in a configuration file, and `reveal` works only in SECRET_TEMPLATES, whose files have mode 0600.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import functools
@@ -15,6 +13,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import yaml as pyyaml
+lazy from jinja2 import (
+    BytecodeCache,
+    Environment,
+    FileSystemBytecodeCache,
+    FileSystemLoader,
+    StrictUndefined,
+    pass_context,
+)
 
 from kbpg.common.local import bundled_file_path
 from kbpg.common.secret import Secret
@@ -39,7 +45,6 @@ from kbpg.inventory.types import (
 from kbpg.services import postgres, proxy_limits
 
 if TYPE_CHECKING:
-    from jinja2 import BytecodeCache, Environment
     from jinja2.runtime import Context
 
 
@@ -138,7 +143,6 @@ def reveal(context: Context, secret: Secret) -> str:
 
 def _bytecode_cache() -> BytecodeCache | None:
     """Return the cache of compiled templates: a __pycache__ next to them, if it exists or can be created."""
-    from jinja2 import FileSystemBytecodeCache
 
     class BestEffortCache(FileSystemBytecodeCache):
         def dump_bytecode(self, bucket: Any) -> None:
@@ -154,8 +158,6 @@ def _bytecode_cache() -> BytecodeCache | None:
 
 @functools.cache
 def _jinja_environment() -> Environment:
-    from jinja2 import Environment, FileSystemLoader, StrictUndefined, pass_context  # 50 ms
-
     environment = Environment(
         loader=FileSystemLoader(
             [templates_directory()]

@@ -4,8 +4,6 @@ First every service is configured to accept both modes, then to require the new 
 configuration file records the mode that it was written for, so an interrupted change can be resumed.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass

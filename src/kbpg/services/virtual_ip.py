@@ -1,10 +1,10 @@
 """Which proxy has the virtual IP address, and whether clients can reach it."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+
+lazy import psycopg
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, Fact, Facts, NotConnected, NotKnown, ShellFact
@@ -55,8 +55,6 @@ class ClientQueryFact(CallFact[str]):
     live = True
 
     def fetch(self, reader: Reader) -> str:
-        import psycopg
-
         try:
             with (
                 reader.forward_port(self.login.port, address=self.address) as port,

@@ -1,7 +1,5 @@
 """Compare the volumes that /etc/fstab lists with those that are mounted."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The installation steps, in order. Commands, help texts and documentation are derived from `all_steps`."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Sequence
 from functools import cache

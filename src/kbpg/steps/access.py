@@ -1,7 +1,5 @@
 """The stages that access rules add to step 02."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kbpg.engine.context import Context

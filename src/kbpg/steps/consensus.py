@@ -1,7 +1,5 @@
 """Part of step 02: the record of the consensus store, and etcd if that is the store. Raft is part of Patroni."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

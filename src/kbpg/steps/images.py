@@ -1,7 +1,5 @@
 """The container images: their build inputs, and the digest that identifies each."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Part of step 04: keepalived on the proxies, which assigns `cluster.virtual_ip` to one that can serve clients."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass

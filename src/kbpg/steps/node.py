@@ -1,7 +1,5 @@
 """Patroni on one db host: its files, its container, and reloading its configuration."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shlex

@@ -1,7 +1,5 @@
 """The requirement of a command that applies only part of the inventory: some steps, or some hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The parts of the steps that a password or certificate rotation applies."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Step 00: the credentials file and the certificates. Missing passwords are added; the file is never replaced."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path

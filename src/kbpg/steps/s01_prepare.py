@@ -1,7 +1,5 @@
 """Step 01: run all preflight checks at once, then set up Docker, directories, sysctls, clock and firewall."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from pathlib import PurePosixPath

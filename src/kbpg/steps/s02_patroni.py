@@ -1,7 +1,5 @@
 """Step 02: build the Patroni image, start a container on each db host, and form the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 

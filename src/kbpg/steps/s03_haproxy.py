@@ -1,7 +1,5 @@
 """Step 03: HAProxy on each proxy, with port 5432 to the primary and 5433 to the replicas."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Step 04: PgBouncer on each proxy, its auth role and auth query in PostgreSQL, and the virtual IP address."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Step 05: the application's role and database, pgvector on every node, and the inventory's databases and roles."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kbpg.credentials.scram import is_verifier

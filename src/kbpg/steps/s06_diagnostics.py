@@ -1,7 +1,5 @@
 """Step 06: verify that the cluster is healthy, reusing the facts that earlier steps have read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The stages that operations apply without the rest of their step."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import StrEnum
 

@@ -1,20 +1,14 @@
 """Helpers for writing a step: collect the stages that it yields, and place their resources on hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import wraps
-from typing import ParamSpec, TypeVar
 
 from kbpg.engine.context import Context
 from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Resource, Stage
 from kbpg.inventory.hosts import Host
 
-P = ParamSpec("P")
-H = TypeVar("H", bound=Host)
 
-
-def stage_list(generate: Callable[P, Iterator[Stage]]) -> Callable[P, Sequence[Stage]]:
+def stage_list[**P](generate: Callable[P, Iterator[Stage]]) -> Callable[P, Sequence[Stage]]:
     """Collect the stages that a function yields, so that callers can read them more than once."""
 
     @wraps(generate)
@@ -36,7 +30,7 @@ def on_controller(*resources: Resource) -> tuple[Placed, ...]:
     return on_host(CONTROLLER, *resources)
 
 
-def per_host(
+def per_host[H: Host](
     context: Context, hosts: Iterable[H], resources_of: Callable[[Context, H], Iterable[Resource]]
 ) -> tuple[Placed, ...]:
     """Place each host's own resources on it."""

@@ -1,7 +1,5 @@
 """A cluster on an etcd that kbpg does not manage, with its own CA, client certificates and a restricted user."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

@@ -1,7 +1,5 @@
 """With two real primaries, the remedy that `diagnose` prints leads back to health and keeps the data of both."""
 
-from __future__ import annotations
-
 import json
 import shlex
 

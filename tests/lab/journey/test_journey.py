@@ -3,8 +3,6 @@
 Each step builds on the previous ones. Steps check exit codes, JSON and data: not message text, not elapsed time.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import urllib.parse

@@ -10,7 +10,7 @@ from tests.lab.commands import ask, run
 
 pytestmark = pytest.mark.layout("monitored")
 
-PACKAGES = ("django==5.2.20", "pgvector==0.5.1")
+PACKAGES = ("django==6.1.4", "pgvector==0.5.1")
 INSUFFICIENT_PRIVILEGE = "42501"
 ROUNDS = 40
 

@@ -22,10 +22,13 @@ class Person:
 
     def __init__(self, lab: Lab, *args: str) -> None:
         self.shown = b""
-        self.pid, self.terminal = pty.fork()
-        if self.pid == 0:
-            os.environ.update(TERM="xterm", COLUMNS="80", LINES="24")
-            os.execv(KBPG[0], [*KBPG, "-i", str(lab.inventory), *args])  # noqa: S606
+        self.terminal, device = pty.openpty()
+        # Opened by the leader of a new session, it becomes the controlling terminal
+        streams = [(os.POSIX_SPAWN_OPEN, each, os.ttyname(device), os.O_RDWR, 0) for each in range(3)]
+        environment = os.environ | {"TERM": "xterm", "COLUMNS": "80", "LINES": "24"}
+        argv = [*KBPG, "-i", str(lab.inventory), *args]
+        self.pid = os.posix_spawn(argv[0], argv, environment, file_actions=streams, setsid=True)
+        os.close(device)
 
     def sees(self, text: str, deadline: float = 20) -> None:
         ends = time.monotonic() + deadline

@@ -1,7 +1,5 @@
 """The consensus store loses its data while one replica is behind. kbpg's remedies must lose no row."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

@@ -1,7 +1,5 @@
 """An in-memory cluster behind the real command line: real parsing, engine and output, but no hosts."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

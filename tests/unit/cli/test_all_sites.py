@@ -116,9 +116,7 @@ def pair(tmp_path, monkeypatch):
     monkeypatch.setattr("kbpg.cli.applying.all_sites.await_source_position", lambda *_: None)
     monkeypatch.setattr("kbpg.engine.canary.WriteCanary.start", lambda _: None)
     monkeypatch.setattr("kbpg.services.tls_change.is_tls_mode_changing", lambda *_, **more: False)
-    monkeypatch.setattr(
-        "kbpg.steps.resources.certificate_names.refuse_partial_run_during_rename", lambda *_: None
-    )
+    monkeypatch.setattr("kbpg.cli.applying.apply.refuse_partial_run_during_rename", lambda *_: None)
     monkeypatch.setattr("kbpg.cli.applying.apply.membership_facts", lambda _: {})
     monkeypatch.setattr(standby_first, "can_precede_source", lambda _: True)
     monkeypatch.setattr(standby_first, "growing_limits", lambda _: pair.limits)

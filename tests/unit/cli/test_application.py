@@ -1,7 +1,5 @@
 """`kbpg app`: updating the inventory and the cluster, and printing the application's connection settings."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`apply-all`, `step` and `plan`: their changes, output and exit codes."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

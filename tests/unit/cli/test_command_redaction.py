@@ -1,7 +1,5 @@
 """Redaction of the command line for the journal."""
 
-from __future__ import annotations
-
 import pytest
 
 from kbpg.cli.options import redact_arguments, secrets_in_assignments

@@ -1,7 +1,5 @@
 """`kbpg config set` with invalid input: exit code 2, one error, no host contacted, inventory unchanged."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The console: output streams, colour, masking, spinners and prompts."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,7 +1,5 @@
 """Commands for an outage need only the secrets that they use, through the real command line and session."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil

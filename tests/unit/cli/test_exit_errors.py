@@ -1,7 +1,5 @@
 """How kbpg exits on errors: a clear message, an exit code, and no traceback."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess
@@ -141,7 +139,7 @@ def test_invalid_credentials_or_inventory_open_no_connection(
         raise AssertionError("a connection was opened")
 
     monkeypatch.setattr("kbpg.cli.session_setup.open_session", open_session)
-    monkeypatch.setattr("kbpg.engine.transport.ssh.connect", connect)
+    monkeypatch.setattr("kbpg.engine.transport.connect.connect", connect)
     good = Path("credentials/postgres.env").read_text()
     Path("credentials/postgres.env").write_text(good + "POSTGRES_APP_PASS='again'\n")
     assert run_command_line(["apply-all"]) == 2

@@ -1,7 +1,5 @@
 """`kbpg init`: options, interactive prompts, and existing files."""
 
-from __future__ import annotations
-
 import errno
 import io
 import json

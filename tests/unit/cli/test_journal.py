@@ -1,7 +1,5 @@
 """`kbpg journal`: listing recorded runs, and showing the commands of one run."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """docs/json.md lists exactly the keys that `--json` prints, for every command that supports it."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`kbpg monitoring`: metrics written to the proxies, the watch loop, and generated configuration files."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Operational commands: input rejected before any host is contacted, host selection, and help."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from unittest.mock import ANY
@@ -23,7 +21,7 @@ def unconnected(scenario: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     def connect(*args: object, **more: object) -> None:
         raise AssertionError("a connection was opened")
 
-    monkeypatch.setattr("kbpg.engine.transport.ssh.connect", connect)
+    monkeypatch.setattr("kbpg.engine.transport.connect.connect", connect)
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,5 @@
 """Global options before and after the command name, help, usage errors, and `kbpg uri`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

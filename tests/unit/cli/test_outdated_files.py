@@ -1,7 +1,5 @@
 """Outdated inventories and secrets, through the real command line and session, with real git checkouts."""
 
-from __future__ import annotations
-
 import base64
 import json
 import lzma

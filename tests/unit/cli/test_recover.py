@@ -179,7 +179,7 @@ def disaster(scenario, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(
         "kbpg.engine.transport.ssh.connect", lambda *args, **more: next(iter(found.hosts.values()))
     )
-    monkeypatch.setattr("kbpg.capabilities.sites.restrictions.check_command", lambda *args: None)
+    monkeypatch.setattr("kbpg.capabilities.sites.session_hooks.check_command", lambda *args: None)
     use_steps(monkeypatch, (all_steps(CAPABILITIES)[0], Step(5, "roles", "", lambda context: [])))
     found.install()
     (tmp_path / "empty").mkdir()

@@ -1,7 +1,5 @@
 """`diagnose repair`: its confirmation prompt, and its output before and after each repair."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`kbpg credentials replace-ca`, with the real session and engine, on hosts that only store files."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import shlex
@@ -85,7 +83,7 @@ class Hosts:
         )
         use_steps(monkeypatch, fake_steps)
         monkeypatch.setattr("kbpg.cli.session.opening.connect_all", self._connect)
-        monkeypatch.setattr("kbpg.capabilities.sites.restrictions.check_command", lambda *arguments: None)
+        monkeypatch.setattr("kbpg.capabilities.sites.session_hooks.check_command", lambda *arguments: None)
         monkeypatch.setattr("kbpg.capabilities.sites.status.STATUS", replace(STATUS, site_role=self._role))
         monkeypatch.setattr("kbpg.engine.run.WriteOutageGuard.can_start_changes", lambda *arguments: True)
         for name in (

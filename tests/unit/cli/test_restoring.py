@@ -1,7 +1,5 @@
 """The arguments of `kbpg restore`: recovery targets, and what is refused before any host is contacted."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Start-up: kbpg stays fast by importing nothing before it is needed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

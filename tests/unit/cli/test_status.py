@@ -3,8 +3,6 @@
 Without passwords, PostgreSQL, Raft and the PgBouncer console are not queried; tests/lab covers those.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re
@@ -346,7 +344,7 @@ def test_served_page_is_cached_for_the_refresh_interval(
         pages.extend((page(True), page(True)))
         signal.raise_signal(signal.SIGINT)
 
-    monkeypatch.setattr("kbpg.cli.report.http_server.serve_page", serve)
+    monkeypatch.setattr("kbpg.cli.inspecting.status.serve_page", serve)
     with cluster(monkeypatch, WHOLE):
         assert run_command_line(["status", "--serve", "--watch", "60"]) == 0
     assert "http://127.0.0.1:8480/" in capsys.readouterr().out
@@ -362,7 +360,7 @@ def test_served_sections_need_the_token(scenario, monkeypatch):
         pages.update({has_token: page(has_token) for has_token in (True, False)})
         signal.raise_signal(signal.SIGINT)
 
-    monkeypatch.setattr("kbpg.cli.report.http_server.serve_page", serve)
+    monkeypatch.setattr("kbpg.cli.inspecting.status.serve_page", serve)
     monkeypatch.setattr(
         PageSections, "latest", lambda *_: [PageSection("load", "Load", error="select salary")]
     )
@@ -404,7 +402,7 @@ def test_unusable_credentials_are_rejected_before_connecting(
     def connect(*args: object, **more: object) -> None:
         raise AssertionError("a connection was opened")
 
-    monkeypatch.setattr("kbpg.engine.transport.ssh.connect", connect)
+    monkeypatch.setattr("kbpg.engine.transport.connect.connect", connect)
     monkeypatch.setattr("kbpg.cli.inspecting.status.open_session", open_session)
     file = Path("credentials/postgres.env")
     if text is None:

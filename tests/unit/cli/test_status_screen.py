@@ -1,7 +1,5 @@
 """The status screen and its headline, for realistic cluster states."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from datetime import datetime

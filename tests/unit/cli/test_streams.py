@@ -1,7 +1,5 @@
 """Standard streams that are closed, full, or use an encoding other than UTF-8."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -8,7 +8,6 @@ import pytest
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli import session_setup
 from kbpg.cli.console import Console
-from kbpg.cluster import switchover_warnings
 from kbpg.common.errors import Refused
 from kbpg.engine.options import Options
 
@@ -27,7 +26,7 @@ def test_only_a_terminal_is_asked(monkeypatch, capsys, warning, terminal, yes, a
     stdin = io.StringIO(f"{answer}\n")
     stdin.isatty = lambda: terminal
     monkeypatch.setattr(sys, "stdin", stdin)
-    monkeypatch.setattr(switchover_warnings, "switchover_warnings", lambda runtime: warning)
+    monkeypatch.setattr("kbpg.cli.session_setup.switchover_warnings", lambda runtime: warning)
     options, result = Options(yes=yes, capabilities=CAPABILITIES), "continues"
     with Console.from_options(options) as console:
         try:

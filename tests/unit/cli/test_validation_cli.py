@@ -1,7 +1,5 @@
 """`kbpg validate` as a user sees it: what it prints, its exit codes, and what it writes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable, Iterator

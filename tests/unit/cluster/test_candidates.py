@@ -1,7 +1,5 @@
 """Which replicas are eligible for a switchover, and why the others are not."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from unittest.mock import Mock

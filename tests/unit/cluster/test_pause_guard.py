@@ -1,7 +1,5 @@
 """The PgBouncer pause guard, run by a real shell with a fake `docker` that logs its arguments."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

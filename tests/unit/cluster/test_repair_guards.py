@@ -1,7 +1,5 @@
 """Safety checks before a replica's data is replaced or its Patroni is stopped, one condition at a time."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

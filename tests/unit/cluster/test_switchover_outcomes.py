@@ -3,8 +3,6 @@
 Patroni and the proxies are faked here; tests/lab/failover/test_switchover.py uses real ones.
 """
 
-from __future__ import annotations
-
 import http.client
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -3,8 +3,6 @@
 The consoles are faked here; tests/lab/failover/test_switchover.py pauses real ones.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Every wait fails when the connection to a host that it needs is lost, and ignores other lost hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 import pytest

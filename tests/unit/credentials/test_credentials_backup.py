@@ -1,7 +1,5 @@
 """Backup secrets in the credentials file: the generated backup key, and the user's storage credentials."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

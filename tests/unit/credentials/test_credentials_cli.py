@@ -1,7 +1,5 @@
 """`kbpg credentials`, run on its own with the options that the main command would pass."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Limits on passwords and user names. The error messages are tested with `broken/*.env`."""
 
-from __future__ import annotations
-
 import pytest
 
 from kbpg.common.secret import Secret

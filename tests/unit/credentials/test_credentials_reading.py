@@ -1,7 +1,5 @@
 """Credentials files as users write them, and broken ones."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

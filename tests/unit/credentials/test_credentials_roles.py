@@ -1,7 +1,5 @@
 """Passwords of the inventory's own roles in the credentials file: generated once, kept, never lost."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

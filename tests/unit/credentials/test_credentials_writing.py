@@ -1,7 +1,5 @@
 """Generated, completed and written credentials."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re
@@ -63,7 +61,7 @@ def test_generated_passwords_are_strong_plain_and_different() -> None:
 
 def test_credentials_and_the_file_have_the_same_fields() -> None:
     credentials = generate("kb_admin", "kb_app")
-    secret_fields = {field.name for field in fields(Credentials) if field.type == "Secret"}
+    secret_fields = {field.name for field in fields(Credentials) if field.type is Secret}
     assert secret_fields == set(PASSWORDS.values())
     assert list(credentials.values()) == list(NAMES)
     assert {secret for secret in credentials.values().values() if len(secret.reveal()) == 32} == set(

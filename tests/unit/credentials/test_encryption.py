@@ -1,7 +1,5 @@
 """Encrypted credentials, with the real age, ssh-keygen and git."""
 
-from __future__ import annotations
-
 import errno
 import io
 import itertools

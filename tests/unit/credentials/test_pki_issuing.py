@@ -1,7 +1,5 @@
 """The contents of issued certificates, and TLS handshakes with them."""
 
-from __future__ import annotations
-
 import ipaddress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

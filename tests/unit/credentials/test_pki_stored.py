@@ -1,7 +1,5 @@
 """The certificate directory: which files are kept, reissued or refused."""
 
-from __future__ import annotations
-
 import stat
 from datetime import datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Certificates issued by the user's own CA."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 

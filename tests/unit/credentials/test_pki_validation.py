@@ -1,7 +1,5 @@
 """User-supplied certificates in many forms: kbpg accepts exactly those that the cluster's services accept."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from pathlib import Path

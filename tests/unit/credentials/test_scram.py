@@ -4,8 +4,6 @@
 each of these passwords logged in against the verifier computed here.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from pathlib import Path

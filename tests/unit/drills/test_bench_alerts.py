@@ -1,7 +1,5 @@
 """The alert benchmark: deriving firing periods from Prometheus samples, and flagging wrong results."""
 
-from __future__ import annotations
-
 from subprocess import CompletedProcess
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """The data path benchmark: parsing pgbench 16.11 output, and summarizing the results."""
 
-from __future__ import annotations
-
 import pytest
 
 from datapath import arguments, counts, options_of

@@ -1,7 +1,5 @@
 """The disturbance benchmark: its result table, and the undo steps of each disturbance."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.fakes.small_cluster import context

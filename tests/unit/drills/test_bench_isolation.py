@@ -1,7 +1,5 @@
 """The benchmark of `pgbouncer.isolation`: the configurations that it compares."""
 
-from __future__ import annotations
-
 import pytest
 
 from isolation import beside, ways

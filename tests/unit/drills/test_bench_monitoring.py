@@ -1,7 +1,5 @@
 """The monitoring overhead benchmark: comparing paired runs, and parsing Docker's memory sizes."""
 
-from __future__ import annotations
-
 import pytest
 
 from datapath_results import Measurements

@@ -1,7 +1,5 @@
 """Backup drills: the rows that point-in-time recovery must restore, and cleanup after an interrupted drill."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime

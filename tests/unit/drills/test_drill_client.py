@@ -1,7 +1,5 @@
 """How a drill client classifies writes as acknowledged, refused or unknown."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Drill measurements, saved for the next validation report."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The condition that a drill waits for between faults: one primary, with every other node streaming from it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any

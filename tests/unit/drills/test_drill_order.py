@@ -1,10 +1,8 @@
 """Drill selection and order, and the state file that records how to undo a drill."""
 
-from __future__ import annotations
-
 import json
-import os
 import subprocess
+import sys
 from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
@@ -183,11 +181,13 @@ def test_state_file_counts_as_interrupted_once_the_drill_lock_is_released(tmp_pa
 @pytest.mark.external
 def test_drill_lock_is_released_when_its_process_exits(tmp_path: Path) -> None:
     undo.write_state_file(tmp_path, BROKEN)
-    child = os.fork()
-    if child == 0:
-        with undo.hold_drill_lock(tmp_path):
-            os._exit(0)
-    os.waitpid(child, 0)
+    script = f"""
+import os, pathlib, sys
+from {undo.__name__} import hold_drill_lock
+with hold_drill_lock(pathlib.Path(sys.argv[1])):
+    os._exit(0)
+"""
+    subprocess.run([sys.executable, "-c", script, tmp_path], check=True)
     assert undo.read_interrupted_drill(tmp_path, CAPABILITIES) == BROKEN
 
 

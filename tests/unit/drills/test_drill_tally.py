@@ -1,7 +1,5 @@
 """Comparing the outcomes that clients saw with the stored rows, and the statistics derived from them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

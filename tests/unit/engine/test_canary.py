@@ -1,7 +1,5 @@
 """If writes fail while a run changes the cluster, the run stops and rolls back its last change."""
 
-from __future__ import annotations
-
 import base64
 import re
 import threading

@@ -1,7 +1,5 @@
 """Gathering facts: batching and caching of queries, each transport, and the handling of unusable results."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The engine: comparing and fixing resources, failure handling, limits, fact caching and rollout order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Copying one stream to several consumers, including slow and failing ones."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 

@@ -1,12 +1,11 @@
 """Fact keys are unique and contain no secrets."""
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import inspect
 import itertools
 import pkgutil
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
@@ -88,8 +87,12 @@ def questions(fact: type[Any]) -> Iterator[Any]:
     """Yield facts of this class that differ in the fields that their names include."""
     fields = dataclasses.fields(fact)
     left_out = LEFT_OUT.get(fact.__name__, set())
+    types = {}
+    for base in reversed(fact.__mro__):
+        types |= get_annotations(base, format=Format.STRING)
     values = [
-        VALUES[str(each.type)][-1:] if each.name in left_out else VALUES[str(each.type)] for each in fields
+        VALUES[types[each.name]][-1:] if each.name in left_out else VALUES[types[each.name]]
+        for each in fields
     ]
     for chosen in itertools.product(*values):
         yield fact(**dict(zip((each.name for each in fields), chosen, strict=True)))

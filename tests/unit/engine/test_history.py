@@ -1,7 +1,5 @@
 """Reading journals: current and older formats, and damaged, unrelated or malicious files."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

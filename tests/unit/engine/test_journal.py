@@ -1,7 +1,5 @@
 """The journal, and the masking of secrets in every encoding."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

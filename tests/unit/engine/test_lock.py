@@ -1,7 +1,5 @@
 """Locking several hosts, all or none. Automatic release is tested against real servers in tests/contract."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Parallel logins: result order, prompts in the caller's thread, and Ctrl-C handling."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time
@@ -32,7 +30,10 @@ def log_in(
         return SimpleNamespace(result=result, close=lambda: undo(result))
 
     inventory = Mock(hosts=[SimpleNamespace(name=name, address="127.0.0.1") for name in jobs])
-    with patch("kbpg.engine.transport.ssh.connect", connect), patch("kbpg.engine.transport.connect.Trust"):
+    with (
+        patch("kbpg.engine.transport.connect.connect", connect),
+        patch("kbpg.engine.transport.connect.Trust"),
+    ):
         hosts, _ = connect_all(inventory, ConnectOptions(), Mock(), ask, ExitStack(), **more)
     return {name: vars(host)["result"] for name, host in hosts.items()}
 

@@ -1,7 +1,5 @@
 """Masking private keys in output and journals."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from pathlib import Path

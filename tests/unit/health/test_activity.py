@@ -1,7 +1,5 @@
 """Blocking sessions on the primary, as `kbpg activity` shows them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """`status`, `diagnose`, `validate`, the rollout gate and the metrics reach the same verdict."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import combinations
 

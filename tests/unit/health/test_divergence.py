@@ -1,7 +1,5 @@
 """What `diagnose` reports about two primaries."""
 
-from __future__ import annotations
-
 import pytest
 from tests.fakes.health_scenario import Scenario
 

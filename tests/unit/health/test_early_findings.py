@@ -1,7 +1,5 @@
 """A critical finding is reported while other hosts are awaited, unless a late answer could refute it."""
 
-from __future__ import annotations
-
 import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.health_scenario import Scenario

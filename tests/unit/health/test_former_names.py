@@ -1,7 +1,5 @@
 """A renamed host is still the same node while Patroni uses its former name, which it does until a restart."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

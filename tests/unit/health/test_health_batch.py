@@ -1,7 +1,5 @@
 """A batch of health queries has a deadline: queries that hang are abandoned, and all others return results."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterable, Mapping, Sequence

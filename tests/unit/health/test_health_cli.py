@@ -1,7 +1,5 @@
 """Output and exit codes of `kbpg diagnose`, on clusters simulated as facts."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re
@@ -98,7 +96,7 @@ def test_diagnose_uses_the_shorter_log_timeout(
         given.append(args[3])
         return diagnose_cluster(*args)
 
-    monkeypatch.setattr("kbpg.health.diagnose.diagnose_cluster", examined)
+    monkeypatch.setattr("kbpg.cli.inspecting.diagnose.diagnose_cluster", examined)
     cluster(Scenario())
     assert run_command_line(["diagnose"]) == Exit.OK
     assert given == [LOG_READ_TIMEOUT]

@@ -1,7 +1,5 @@
 """Each finding, produced by breaking one or two things in a healthy cluster; nothing else may be reported."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import json

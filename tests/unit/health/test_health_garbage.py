@@ -1,7 +1,5 @@
 """A diagnosis produces findings, not a traceback, whatever the hosts return."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from typing import Any

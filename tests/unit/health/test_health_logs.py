@@ -1,7 +1,5 @@
 """Container logs are read only on hosts with a problem, and Docker is queried once per host."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager

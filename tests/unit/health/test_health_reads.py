@@ -1,7 +1,5 @@
 """Findings about read-only routing, and about databases and roles that are not in the inventory."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -1,7 +1,5 @@
 """docs/findings.md matches the checks in the code."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from script import findings

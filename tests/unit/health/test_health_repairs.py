@@ -1,7 +1,5 @@
 """The repairs that diagnose offers, their risks, and the equivalent manual commands."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

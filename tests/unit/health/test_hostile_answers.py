@@ -1,7 +1,5 @@
 """Hostile responses from hosts stay plain text in every report and never produce an unreadable credentials file."""
 
-from __future__ import annotations
-
 import functools
 import json
 import re

@@ -1,7 +1,5 @@
 """pgBackRest in the notice about versions with known bugs."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

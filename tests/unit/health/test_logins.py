@@ -1,7 +1,5 @@
 """A diagnosis logs in to additional databases only where it must."""
 
-from __future__ import annotations
-
 import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.health_scenario import INVENTORY, Scenario, context

@@ -1,7 +1,5 @@
 """A former primary that is being rewound must be left alone; one that cannot be rewound is still reinitialized."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """The commands that repairs send to services."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

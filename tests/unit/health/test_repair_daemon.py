@@ -1,7 +1,5 @@
 """A Docker daemon is started where it is down, and left alone where only a restart would help."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The repair loop: one finding at a time, each repair at most once, and a new diagnosis after each."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 
 import pytest

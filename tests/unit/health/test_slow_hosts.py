@@ -1,7 +1,5 @@
 """A host that answers late is slow, one that stays silent is hung, and missing answers prove nothing."""
 
-from __future__ import annotations
-
 import io
 import select
 import socket

@@ -1,7 +1,5 @@
 """How query results are combined into the cluster status, and which source is trusted for what."""
 
-from __future__ import annotations
-
 import dataclasses
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """The acceptance checks that need only a snapshot, on healthy and broken clusters."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Concurrent attempts: their results, their errors, and the timeout for one that hangs."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Probing a server's authentication method, against fake servers that speak the wire protocol."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Connecting to the hosts of an inventory: SSH configuration, timeouts and Ctrl-C."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess
@@ -105,7 +103,7 @@ def test_connections_are_closed_if_the_connected_callback_fails(
         if getattr(host, "name", "") == "db-2":
             raise RuntimeError("can't start new thread")
 
-    monkeypatch.setattr("kbpg.engine.transport.ssh.connect", lambda name, *_, **__: Connected(name))
+    monkeypatch.setattr("kbpg.engine.transport.connect.connect", lambda name, *_, **__: Connected(name))
     with ExitStack() as stack, pytest.raises(RuntimeError, match="new thread"):
         connect_all(load(options.inventory_path), options, NullRecorder(), None, stack, connected=cannot)
     assert sorted(closed) == sorted(NAMES)

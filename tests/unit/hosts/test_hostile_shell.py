@@ -4,8 +4,6 @@ and execute nothing.
 `docker`, `psql`, `ssh` and `kbpg` are stubs that log their arguments.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

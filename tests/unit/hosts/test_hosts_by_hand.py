@@ -1,7 +1,5 @@
 """Suggested ssh commands use the same connection settings as kbpg itself."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Resolving SSH targets from the inventory's settings and ~/.ssh/config."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any

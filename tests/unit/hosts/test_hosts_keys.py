@@ -1,7 +1,5 @@
 """Parsing and matching known_hosts files. Host key verification is tested against real servers in tests/contract."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

@@ -1,7 +1,5 @@
 """kbpg resolves the same target as `ssh` for any ~/.ssh/config."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

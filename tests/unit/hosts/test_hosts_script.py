@@ -1,7 +1,5 @@
 """Combining queries into one shell script, and parsing its output as it arrives."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Sequence
 from dataclasses import dataclass

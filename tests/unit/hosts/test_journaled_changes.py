@@ -1,7 +1,5 @@
 """Changes made through REST, SQL, Raft and the PgBouncer console are journaled without secrets, and need the lock."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext

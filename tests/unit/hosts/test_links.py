@@ -1,7 +1,5 @@
 """Reconnecting lost hosts: immediately when a host is needed, in the background when all hosts are polled."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The controller as a host: real commands on this machine."""
 
-from __future__ import annotations
-
 import os
 import select
 import socket
@@ -108,7 +106,7 @@ def deadline_after_output(monkeypatch: pytest.MonkeyPatch) -> None:
 def has_exited(pid: int) -> bool:
     try:
         return "\nState:\tZ" in Path(f"/proc/{pid}/status").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
 
 

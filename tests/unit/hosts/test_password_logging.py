@@ -1,7 +1,5 @@
 """Passwords and verifiers stay out of the PostgreSQL log, and are masked when log text is shown."""
 
-from __future__ import annotations
-
 import shlex
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """A Patroni reload is complete when its REST API presents the configured certificate."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Sequence
 from dataclasses import replace

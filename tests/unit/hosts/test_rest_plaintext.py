@@ -1,7 +1,5 @@
 """The REST API password is sent only to a verified Patroni, except while `tls` is being changed."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

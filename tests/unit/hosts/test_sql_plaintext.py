@@ -1,7 +1,5 @@
 """A password is never sent in cleartext to an unverified PostgreSQL server, whatever method it requests."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import threading

@@ -1,7 +1,5 @@
 """The `backup:` section: its valid keys and values, and what is derived from them."""
 
-from __future__ import annotations
-
 import pytest
 
 from kbpg.common.errors import InventoryError

@@ -1,7 +1,5 @@
 """Whether hot standby limits grow or shrink between PostgreSQL's settings and Patroni's configuration."""
 
-from __future__ import annotations
-
 import pytest
 from tests.fakes.small_cluster import context, knowing
 

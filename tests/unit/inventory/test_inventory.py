@@ -1,7 +1,5 @@
 """The loaded inventory: values, defaults, merged SSH settings and paths."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Run it as a script to regenerate the expected texts, and review the diff before committing it.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

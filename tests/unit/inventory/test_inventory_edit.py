@@ -1,7 +1,5 @@
 """Editing an inventory's text changes only the requested key; unsupported formatting is refused."""
 
-from __future__ import annotations
-
 import difflib
 from pathlib import Path
 

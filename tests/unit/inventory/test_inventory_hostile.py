@@ -1,7 +1,5 @@
 """Any file content gives an inventory or an InventoryError in bounded time, never a traceback."""
 
-from __future__ import annotations
-
 import cProfile
 import json
 
@@ -116,7 +114,7 @@ def test_large_or_deep_files_take_bounded_work(data: bytes) -> None:
     with cProfile.Profile(builtins=False, subcalls=False) as profile:
         result = outcome(data)
     assert isinstance(result, InventoryError)
-    # Python 3.14 lists built-in functions all the same, by name
+    # cProfile lists built-in functions all the same, by name
     functions = [entry for entry in profile.getstats() if not isinstance(entry.code, str)]
     assert sum(entry.callcount for entry in functions) < 250 * MAX_NODES
     assert sum(map(len, result.problems)) < 100_000

@@ -1,7 +1,5 @@
 """The shipped inventory, the reference and the JSON Schema match the models."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`tls` in the inventory: a plain word, or a section."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

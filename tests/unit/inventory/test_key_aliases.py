@@ -1,7 +1,5 @@
 """`backup.prove_every`, the former name of `backup.restore_test_every`, remains valid."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

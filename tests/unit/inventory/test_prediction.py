@@ -1,7 +1,5 @@
 """Predicted recovery times, compared with measurements, and predicted data loss."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

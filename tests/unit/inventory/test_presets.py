@@ -1,7 +1,5 @@
 """Failover presets: they supply consistent defaults, which explicit keys override."""
 
-from __future__ import annotations
-
 import pytest
 from script.inventory_reference import preset_inventory, render_presets_section
 

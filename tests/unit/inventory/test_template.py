@@ -1,7 +1,5 @@
 """Creating an inventory: parsing host lists, validating the answers, and filling in the shipped template."""
 
-from __future__ import annotations
-
 import difflib
 import os
 import subprocess

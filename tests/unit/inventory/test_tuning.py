@@ -1,7 +1,5 @@
 """PostgreSQL's parameters and Patroni's dynamic configuration, from hardware and inventory."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

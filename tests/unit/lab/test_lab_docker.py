@@ -1,7 +1,5 @@
 """The lab's Docker commands, and how their output is parsed."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any

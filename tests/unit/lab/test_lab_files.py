@@ -1,7 +1,5 @@
 """The files of a lab directory."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Network
 from pathlib import Path
 

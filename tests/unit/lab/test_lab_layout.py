@@ -1,7 +1,5 @@
 """The lab's hosts, their addresses, and the choice of subnet."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Network
 from pathlib import Path
 

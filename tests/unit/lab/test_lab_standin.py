@@ -1,7 +1,5 @@
 """Parts of the stand-ins that need neither Docker nor packages."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import zipfile

@@ -1,7 +1,5 @@
 """The capabilities' declarations."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 import subprocess

@@ -1,7 +1,5 @@
 """Links between the documents resolve, and the source files that they name exist."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Inventories, credentials and keys are read identically in any common encoding, line ending or value notation."""
 
-from __future__ import annotations
-
 import codecs
 from collections.abc import Callable
 from pathlib import Path

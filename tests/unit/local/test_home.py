@@ -1,7 +1,5 @@
 """Running under a uid without a user name or home directory, as in containers."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from pathlib import Path

@@ -69,7 +69,7 @@ def test_the_controller_is_set_up_before_it_is_used():
         "--public-key-from-file controller_key.pub",
         "scp controller_key",
         "hcloud server ssh controller",
-        "python3-venv",
+        "uv python install 3.15",
         "hcloud context create",
         installation,
         "ssh root@10.0.0.120",

@@ -1,7 +1,5 @@
 """Values that many modules share are defined in only one of them."""
 
-from __future__ import annotations
-
 import ast
 import re
 from functools import cache

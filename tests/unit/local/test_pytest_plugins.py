@@ -1,7 +1,5 @@
 """The plugins in tests/plugins, run by a real pytest on small test files."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

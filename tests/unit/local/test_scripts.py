@@ -1,7 +1,5 @@
 """What script/demo and script/test do to a machine, checked with stubs that log their arguments."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The sudo password from the environment: removed from it, masked, and limited to one line."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Polling at an interval until a deadline."""
 
-from __future__ import annotations
-
 import ast
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -85,7 +85,7 @@ def accepts(node, client):
     try:
         connection.request("GET", "/")
         return connection.getresponse().status == 200
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return False
     finally:
         connection.close()

@@ -3,8 +3,6 @@
 tests/lab/failover/test_fencing.py shows on lab hosts that it kills a hung primary and nothing else.
 """
 
-from __future__ import annotations
-
 import errno
 import http.server
 import json

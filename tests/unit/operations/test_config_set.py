@@ -1,7 +1,5 @@
 """`config set` below the CLI: parsing KEY=VALUE, validation, editing the inventory, and rollback."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`config show`: differences from the inventory, unmanaged settings, pending restarts, and their output."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

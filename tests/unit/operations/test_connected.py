@@ -1,7 +1,5 @@
 """Counting clients: direct HAProxy clients are distinguished from PgBouncer connections by backend PID."""
 
-from __future__ import annotations
-
 import pytest
 from tests.fakes.small_cluster import PROXIES, runtime
 

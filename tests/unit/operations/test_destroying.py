@@ -1,7 +1,5 @@
 """What `destroy` removes, in which order, and when it refuses. Real shells run on temporary directories."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Manual failover: the checks before the request, the request to the candidate's Patroni, and its outcome."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """When a manual failover is allowed, and which data it loses."""
 
-from __future__ import annotations
-
 import pytest
 from tests.fakes.outage_hosts import EMPTY, UNMOUNTED, OutageHosts
 from tests.unit.inventory.test_node_roles import REPLICA, THREE, context_of, inventory

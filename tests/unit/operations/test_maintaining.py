@@ -1,7 +1,5 @@
 """The output before a failover, and after `pause` and `resume`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tests.fakes.outage_hosts import REPLICA

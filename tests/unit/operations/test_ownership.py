@@ -1,7 +1,5 @@
 """Ownership checks before `destroy`: what on the hosts belongs to this cluster."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Patroni's maintenance mode: requested on one node, and confirmed by all."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """WAL positions parsed from pg_controldata and pg_waldump output, and choosing the most advanced node."""
 
-from __future__ import annotations
-
 import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context, looking

@@ -1,7 +1,5 @@
 """How psql is started: the user, the server, and no password in any argument or environment variable."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Raft status across all members, stale members and their removal, and when a rebuild is refused."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The order of a Raft rebuild, and resuming an interrupted one. Data directories are never changed."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence

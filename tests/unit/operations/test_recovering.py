@@ -1,7 +1,5 @@
 """Recovering a lost credentials file from the hosts: complete, verified, and with no guessed values."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Reinitializing a replica: the order of steps, the recheck before its data is moved, and the need for a primary."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace

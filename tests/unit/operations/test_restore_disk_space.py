@@ -1,7 +1,5 @@
 """Placing a restored copy: next to a replica's data if it fits, otherwise in its place if another replica streams."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Restore cutover: when it is refused, rolled back or finished, and what it leaves behind."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Password rotation on an in-memory cluster: the order, the effect on clients, and a kill at every step."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

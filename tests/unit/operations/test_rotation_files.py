@@ -1,7 +1,5 @@
 """The old and new credentials files of a rotation: writing, locking, and the effect on other commands."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import stat

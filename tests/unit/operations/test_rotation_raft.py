@@ -1,7 +1,5 @@
 """Raft password rotation on an in-memory cluster: the order, the majority, and a kill at every step."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

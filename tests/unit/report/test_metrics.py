@@ -1,7 +1,5 @@
 """The Prometheus text format, and the metrics derived from a diagnosis."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from datetime import UTC, datetime, timedelta

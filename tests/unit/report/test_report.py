@@ -1,7 +1,5 @@
 """The validation report in every format: its contents, escaping of hostile text, and masking of secrets."""
 
-from __future__ import annotations
-
 import json
 import re
 from html.parser import HTMLParser

@@ -1,7 +1,5 @@
 """The report's page in a real browser: light, dark, on a phone and on paper."""
 
-from __future__ import annotations
-
 import html as escaping
 import json
 import re

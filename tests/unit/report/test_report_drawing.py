@@ -1,7 +1,5 @@
 """Topology diagrams: nothing overlaps or overflows, whatever the size of the cluster."""
 
-from __future__ import annotations
-
 from itertools import combinations
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The drill report in every format: its contents, escaping of hostile text, and missing measurements."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The drill report in a real browser: light, dark, on a phone and in print, without overlapping text."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

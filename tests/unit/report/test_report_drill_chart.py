@@ -1,7 +1,5 @@
 """A drill's timeline chart: label placement, the position of the outage, and bounds."""
 
-from __future__ import annotations
-
 import re
 from itertools import combinations
 from typing import Any

@@ -1,7 +1,5 @@
 """`kbpg status --serve`: which requests get the page."""
 
-from __future__ import annotations
-
 import http.client
 import queue
 import signal

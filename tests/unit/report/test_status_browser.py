@@ -1,7 +1,5 @@
 """The status page in a real browser: it warns when it is stale, whether opened from disk or served."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """`kbpg status --html`: a self-contained page that escapes all text from hosts."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Checks that must pass before kbpg adopts a cluster that it did not create."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Adopting a verified cluster: the order of changes, and the last checks before each."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from contextlib import nullcontext

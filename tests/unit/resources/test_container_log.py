@@ -1,7 +1,5 @@
 """Log tails: connection messages are filtered out, and all other lines are kept."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

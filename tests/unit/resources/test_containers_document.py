@@ -3,8 +3,6 @@
 It checks the three containers' command lines as a fake Docker reports them, the Dockerfiles, and kbpg's source.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 The listings are written by hand from libnftables-json(5) and from the JSON that nft's own tests expect.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 from collections.abc import Callable

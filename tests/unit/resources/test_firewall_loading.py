@@ -3,8 +3,6 @@
 The fake nft stores the loaded table in one file, and reads its listing from another.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

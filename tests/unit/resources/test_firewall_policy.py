@@ -1,7 +1,5 @@
 """Firewall policy: allowed sources per port, the rules file, the systemd unit and inventory validation."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A leftover PgBouncer pause is reported once, resumed if necessary, and its state file removed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime

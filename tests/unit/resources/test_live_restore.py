@@ -1,7 +1,5 @@
 """`live-restore` in daemon.json: merged with existing settings, applied without a restart, and reverted."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Checking that the image has the locales that the inventory needs."""
 
-from __future__ import annotations
-
 import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context, knowing, runtime

@@ -1,7 +1,5 @@
 """Every preflight check, and the message that it reports."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Preflight of an existing cluster: enough hosts have its data, and immutable settings are unchanged."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any

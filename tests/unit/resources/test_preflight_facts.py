@@ -1,7 +1,5 @@
 """Preflight facts: their scripts in real shells, and their parsers on sample output."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -11,7 +9,7 @@ import sys
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from tests.fakes.waiting import HANG_TIMEOUT
@@ -34,7 +32,6 @@ from kbpg.steps.resources.files import DataDirectory, DataDirectoryFact
 from kbpg.steps.resources.preflight.ports import ListeningSocket, PortsFact
 from kbpg.steps.resources.system import SysctlFact
 
-T = TypeVar("T")
 SHELLS = [shell for shell in ("dash", "bash") if shutil.which(shell)]
 OURS = "ab" * 32
 HOST = "cd" * 32
@@ -44,7 +41,7 @@ NO_SYS_TIME = "000001fffdffffff"
 NO_SYS_RESOURCE = "00000004fcfeffff"
 
 
-def ask(fact: ShellFact[T], shell: str = "sh", path: str | None = None, pid: int = 1) -> T:
+def ask[T](fact: ShellFact[T], shell: str = "sh", path: str | None = None, pid: int = 1) -> T:
     """Run the fact's script on this machine. It finds only the process `pid`: other tests start fake daemons."""
     script = fact.script.replace("for p in /proc/[0-9]*;", f"for p in /proc/{pid};")
     env = {**os.environ, **({"PATH": path} if path else {})}

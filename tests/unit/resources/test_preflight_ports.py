@@ -1,7 +1,5 @@
 """Port conflicts: processes that exit during the check, and the addresses that proxies listen on."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Resetting a damaged Raft log: only if the other members keep their quorum, and without touching the data."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Backups of an earlier cluster in a repository are checked for readability before anything changes."""
 
-from __future__ import annotations
-
 import base64
 import subprocess
 from dataclasses import replace

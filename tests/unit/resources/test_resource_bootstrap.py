@@ -1,7 +1,5 @@
 """Patroni's bootstrap file exists only while no db host has data or a record of a cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Containers and their loaded configuration: drift of every option is detected and fixed in order."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

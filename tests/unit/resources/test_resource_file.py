@@ -1,7 +1,5 @@
 """Files and directories: plan output, the order of changes, and their facts in a real shell."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Data ownership: host claims, system identifiers, and mismatches that are refused."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

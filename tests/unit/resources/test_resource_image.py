@@ -1,7 +1,5 @@
 """Images: where they are built, and how they are transferred to the hosts."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import json

@@ -1,7 +1,5 @@
 """Patroni's dynamic configuration and restarts: patches, REST requests, and what a change waits for."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import json

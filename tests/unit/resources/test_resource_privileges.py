@@ -1,7 +1,5 @@
 """Privileges of PUBLIC, and session settings of roles and databases."""
 
-from __future__ import annotations
-
 import pytest
 from tests.fakes.small_cluster import HOSTS, context
 from tests.unit.resources.test_resource_sql import LEADER, Statements, compared, fix, statements

@@ -1,7 +1,5 @@
 """Probes: a condition that becomes true, one that times out, and one that cannot be read."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import pytest

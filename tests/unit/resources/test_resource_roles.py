@@ -1,7 +1,5 @@
 """The inventory's roles, databases and grants: drift on the primary, and the statements that fix it."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Rolling changes, one db host at a time: their order, and the checks before and after each."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Roles, databases, schemas and extensions: drift on the primary, and the statements that fix it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

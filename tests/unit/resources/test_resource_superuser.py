@@ -1,7 +1,5 @@
 """The superuser's password, pg_rewind's privileges, and the check for a paused Patroni."""
 
-from __future__ import annotations
-
 import pytest
 from tests.fakes.small_cluster import CREDENTIALS, context, knowing
 

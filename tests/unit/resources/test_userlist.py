@@ -1,7 +1,5 @@
 """PgBouncer's userlist.txt, as PostgreSQL's roles and the inventory change."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """alertmanager.yml: the user's receivers are passed on unchanged in any encoding, and their secrets are masked."""
 
-from __future__ import annotations
-
 import codecs
 from pathlib import Path
 from typing import Any

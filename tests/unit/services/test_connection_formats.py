@@ -1,7 +1,5 @@
 """Connection formats, read back by their language, a shell or libpq."""
 
-from __future__ import annotations
-
 import ast
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """In a batch, a probe reads a container's files from the host, and calls Docker only if that is inconclusive."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

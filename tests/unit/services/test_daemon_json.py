@@ -1,7 +1,5 @@
 """Editing Docker's daemon.json: one setting is added or removed, and everything else is kept byte for byte."""
 
-from __future__ import annotations
-
 import codecs
 import json
 import sys

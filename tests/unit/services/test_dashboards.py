@@ -1,7 +1,5 @@
 """The Grafana dashboard files match their definitions."""
 
-from __future__ import annotations
-
 import json
 
 from script.dashboards import GRID_COLUMNS, dashboards_directory, render_dashboards

@@ -1,7 +1,5 @@
 """Saving and reading the logs of removed containers, with real shells and a fake Docker."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Whether HAProxy has checked every server, from "show servers state" as printed by version 3.0.11."""
 
-from __future__ import annotations
-
 import pytest
 
 from kbpg.engine.facts import NotKnown

@@ -4,8 +4,6 @@ The values pass through the real inventory loader, which may reject them. Each a
 file unchanged, and affect nothing around it.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import shlex

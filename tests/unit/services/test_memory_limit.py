@@ -1,7 +1,5 @@
 """Memory limits are read from Docker and changed in the running container, without replacing it."""
 
-from __future__ import annotations
-
 import dataclasses
 import subprocess
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Every metric that a panel or an alert uses exists. recorded/metrics.txt has the names exported in a lab."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

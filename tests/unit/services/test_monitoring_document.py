@@ -1,7 +1,5 @@
 """docs/monitoring.md lists every alert, and its examples are valid."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

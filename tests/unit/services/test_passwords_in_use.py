@@ -1,7 +1,5 @@
 """A credentials file with only the four required variables is completed with the passwords that the hosts use."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Parsing Patroni's responses: recordings from 3.3.11 and 4.1.5, and error responses."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """prometheus.yml: every exporter is scraped, with TLS if the cluster uses it."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -4,8 +4,6 @@
 client whose key was 32 times "k".
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """Template filters preserve their input, and secrets are rendered only into secret files."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from types import SimpleNamespace

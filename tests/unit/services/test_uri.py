@@ -1,7 +1,5 @@
 """Connection strings, read back by libpq itself."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import socket

@@ -3,8 +3,6 @@
 tests/lab/backup tests streaming, and restoring streamed WAL, on lab hosts.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import time

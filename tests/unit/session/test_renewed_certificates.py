@@ -14,7 +14,6 @@ from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.applying.plan import PLAN_NEEDS
 from kbpg.cli.session import open_session
 from kbpg.credentials.certificate_store import load
-from kbpg.credentials.certificates import handshake
 from kbpg.credentials.renewal import all_leaves, due_certificates, renew_due_certificates
 from kbpg.engine.needs import READ_ALL_HOSTS, READ_FOR_DIAGNOSIS, Effect, Situation
 from kbpg.engine.options import Options
@@ -69,7 +68,9 @@ def test_the_latest_renewal_is_used_and_nothing_needs_saving(checkout, needs):
 
 def test_the_renewed_client_certificate_is_presented_until_its_key_is_replaced(checkout, monkeypatch):
     presented = []
-    monkeypatch.setattr(handshake, "load_into_ssl_context", lambda _, leaf: presented.append(leaf))
+    monkeypatch.setattr(
+        "kbpg.engine.transport.trust.load_into_ssl_context", lambda _, leaf: presented.append(leaf)
+    )
     renewed = checkout.record_renewal(checkout.old)
     checkout.pki()
     assert checkout.hosts["db-1"].trust.ssl_context_with_client_cert
@@ -133,5 +134,5 @@ def test_a_diagnosis_with_expired_files_waits_for_slow_hosts(checkout, monkeypat
         return query_hosts(hosts if deadline > 5 else {}, queries)
 
     renewed = checkout.record_renewal(checkout.old)
-    monkeypatch.setattr(batch, "query_hosts", answer_after_five_seconds)
+    monkeypatch.setattr("kbpg.cli.session.renewed_certificates.query_hosts", answer_after_five_seconds)
     assert all_leaves(checkout.pki(READ_FOR_DIAGNOSIS)) == all_leaves(renewed)

@@ -1,7 +1,5 @@
 """Opening a session: the local checks that run first, and how unreachable hosts are reported."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket
@@ -165,7 +163,7 @@ def test_invalid_local_files_fail_before_any_connection(
     def connect(*args: object, **more: object) -> None:
         raise AssertionError("a connection was opened")
 
-    monkeypatch.setattr("kbpg.engine.transport.ssh.connect", connect)
+    monkeypatch.setattr("kbpg.engine.transport.connect.connect", connect)
     options = write_inventory(tmp_path, UNUSED)
     (tmp_path / "credentials").mkdir()
     (tmp_path / "credentials/postgres.env").write_text("POSTGRES_SUPERUSER=kb_admin\n")
@@ -272,7 +270,7 @@ def test_reachable_hosts_are_still_checked_when_another_host_fails(
             assert not any(host.closed.is_set() for host in hosts.values())
             return ["db-1: too little memory"]
 
-    monkeypatch.setattr("kbpg.engine.transport.ssh.connect", connect)
+    monkeypatch.setattr("kbpg.engine.transport.connect.connect", connect)
     options = write_inventory(tmp_path, UNUSED)
     with (
         pytest.raises(AccessDenied) as caught,

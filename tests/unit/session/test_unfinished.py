@@ -1,7 +1,5 @@
 """The next command that opens the cluster finishes, undoes or reports an interrupted operation."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import subprocess

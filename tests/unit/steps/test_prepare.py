@@ -1,7 +1,5 @@
 """Step 01 after the preflight: stages, directories, kernel settings, packages."""
 
-from __future__ import annotations
-
 import os
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Renaming a db host: how Patroni and HAProxy identify it until both have the new name."""
 
-from __future__ import annotations
-
 import pytest
 from tests.fakes import small_cluster
 from tests.fakes.fake_docker import with_docker

@@ -1,7 +1,5 @@
 """Step 00: creating and renewing the CA and certificates, on fake hosts."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

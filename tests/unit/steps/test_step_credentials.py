@@ -1,7 +1,5 @@
 """Step 00: passwords are generated once, completed, and never generated for an existing cluster."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

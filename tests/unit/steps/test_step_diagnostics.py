@@ -1,7 +1,5 @@
 """Step 06 and the probes of steps 02 to 05, on healthy and unhealthy clusters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 

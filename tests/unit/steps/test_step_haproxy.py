@@ -1,7 +1,5 @@
 """Step 03: HAProxy validates a configuration before it is written, and reloads without dropping clients."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Step 08: the exporters' privileges, their restart after a change, and their removal."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from dataclasses import replace

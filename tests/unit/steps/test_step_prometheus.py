@@ -1,7 +1,5 @@
 """Prometheus and Alertmanager on a proxy: configuration checks, reloads and removal."""
 
-from __future__ import annotations
-
 import http.server
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The steps as pure functions: invariants of their stages for three inventories, without real hosts."""
 
-from __future__ import annotations
-
 import functools
 import json
 import time

@@ -1,7 +1,5 @@
 """The steps as operations vary them: for an adoption, disaster recovery and a restored copy."""
 
-from __future__ import annotations
-
 from tests.fakes.small_cluster import context
 from tests.fakes.steps import ALL_STEPS
 

@@ -1,7 +1,5 @@
 """Advice on indexes, bloat, autovacuum and vector searches."""
 
-from __future__ import annotations
-
 from kbpg.engine.capability import Capability, CommandEntry, HookKind
 
 ADVICE = Capability(

@@ -1,7 +1,5 @@
 """`kbpg advise`: indexes, bloat, autovacuum and vector searches."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from datetime import UTC, datetime
 from typing import Annotated

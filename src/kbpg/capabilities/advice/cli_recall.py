@@ -1,7 +1,5 @@
 """`kbpg advise recall`: compare a vector index with an exact search."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The report of `kbpg advise`, as text and as JSON."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import textwrap

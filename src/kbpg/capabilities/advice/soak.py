@@ -1,7 +1,5 @@
 """The soak test's check that `kbpg advise` can examine the cluster after its events."""
 
-from __future__ import annotations
-
 from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.soak.state import Soak
 

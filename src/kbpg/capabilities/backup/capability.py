@@ -1,7 +1,5 @@
 """Backups, WAL archiving and point-in-time recovery."""
 
-from __future__ import annotations
-
 from kbpg.engine.capability import Capability, CommandEntry, HookKind, StepEntry
 
 BACKUP = Capability(

@@ -1,7 +1,5 @@
 """Change data capture: publications, and logical slots that survive a failover."""
 
-from __future__ import annotations
-
 from kbpg.engine.capability import Capability, CommandEntry, HookKind
 
 CDC = Capability(

@@ -1,7 +1,5 @@
 """`kbpg slots`: list, reset and drop logical replication slots."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

@@ -1,7 +1,5 @@
 """Health checks for change data capture: slots that are lost or about to be, and tables that cannot be published."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Additions to the core's steps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kbpg.capabilities.cdc.publication_resources import ManagedPublication

@@ -1,8 +1,8 @@
 """The inventory's publications."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
+
+lazy from psycopg.sql import SQL, Identifier, Literal
 
 from kbpg.capabilities.cdc.replica_identity import NO_IDENTITY_QUERY
 from kbpg.common.errors import HostError
@@ -92,8 +92,6 @@ class ManagedPublication(PrimaryResource):
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Change it in one transaction, which fails if the application could no longer update a table."""
-        from psycopg.sql import SQL, Identifier, Literal
-
         name = Identifier(self._publication.name)
         statements = list["Composed"]()
         published, desired = self._members(runtime.facts)
@@ -124,8 +122,6 @@ def _state(members: list[Member], *, all_tables: bool) -> State:
 
 
 def _member_clause(member: Member) -> Composed:
-    from psycopg.sql import SQL, Identifier
-
     kind, name = member
     if kind == "schema":
         return SQL("TABLES IN SCHEMA {}").format(Identifier(name))

@@ -1,7 +1,5 @@
 """Find published tables without a replica identity. PostgreSQL rejects every UPDATE and DELETE on those."""
 
-from __future__ import annotations
-
 from kbpg.engine.context import Context
 from kbpg.services.sql_facts import RowsFact
 

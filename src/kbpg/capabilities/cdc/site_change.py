@@ -4,8 +4,6 @@ Patroni keeps no logical slot in a standby cluster: it drops the former source's
 standby can have its entries marked as lost in advance, and a promotion needs no further step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

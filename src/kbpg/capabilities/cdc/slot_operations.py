@@ -1,12 +1,12 @@
 """Create and drop a logical replication slot on all nodes, and check that the replicas have it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+
+lazy from psycopg.sql import SQL
 
 from kbpg.capabilities.cdc.slots import NodeSlots, PermanentSlot, SlotsFact, is_upgrade_slot, permanent_slots
 from kbpg.cluster.patroni_change import patch_dynamic_config
@@ -151,8 +151,6 @@ def _create_on_replicas(runtime: Runtime, primary: str, replicas: Sequence[str],
 
 
 def _create_on_node(runtime: Runtime, host: str, slot: PermanentSlot) -> None:
-    from psycopg.sql import SQL
-
     waits = TRANSACTION_WAITS * runtime.context.inventory.pgbouncer.transaction_wait_seconds
     timeout = SQL("SET statement_timeout = {}").format(sql.STATEMENT_TIMEOUT + 1000 * waits)
     create = SQL("SELECT pg_catalog.pg_create_logical_replication_slot({}, {})").format(
@@ -177,8 +175,6 @@ def _require_inactive(found: ClusterSlots, name: str) -> None:
 
 def _drop_on_all_nodes(runtime: Runtime, found: ClusterSlots, name: str, *, disconnect: bool = False) -> None:
     """Drop the slot, the primary's first. It is busy on a replica while Patroni advances it. Raises `HostError`."""
-    from psycopg.sql import SQL
-
     drop = SQL(
         "SELECT pg_catalog.pg_terminate_backend(active_pid, 1000) FROM pg_catalog.pg_replication_slots"
         " WHERE slot_name = {0} AND {1} AND NOT pg_catalog.pg_is_in_recovery();"

@@ -1,7 +1,5 @@
 """The inventory's logical replication slots."""
 
-from __future__ import annotations
-
 from kbpg.capabilities.cdc.site_change import mark_slots_lost, standby_slot_changes
 from kbpg.capabilities.cdc.slot_operations import create_slot, read_slots, register_slot
 from kbpg.capabilities.cdc.slots import NOT_CREATED_YET, PermanentSlot, SlotsFact, permanent_slots

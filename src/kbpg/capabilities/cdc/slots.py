@@ -4,8 +4,6 @@ Patroni keeps a copy of each of its permanent slots on every replica. Unlike the
 `TIMELINE_KEY` is created only by kbpg, so one that is lost stays missing (docs/adr/0030-logical-slots.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The soak event that creates, resets and drops a logical replication slot."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

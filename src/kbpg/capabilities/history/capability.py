@@ -1,7 +1,5 @@
 """Query history."""
 
-from __future__ import annotations
-
 from kbpg.engine.capability import Capability, CommandEntry, HookKind, StepEntry
 
 HISTORY = Capability(

@@ -1,7 +1,5 @@
 """`kbpg queries`: the cost of statements, how it changed, and what they waited for."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Configure and call the collector (`kbpg.on_host.history`) on a db host."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass

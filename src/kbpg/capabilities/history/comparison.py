@@ -1,7 +1,5 @@
 """Compare the statements of a time range with those of an earlier one, the baseline."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum

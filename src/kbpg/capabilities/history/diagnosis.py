@@ -1,7 +1,5 @@
 """Health checks for the collectors of the query history."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kbpg.capabilities.history.collector import CollectorStatusFact

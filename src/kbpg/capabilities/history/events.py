@@ -1,7 +1,5 @@
 """Events that may explain a change in load. They come from the hosts, and so include what teammates did."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The part of the history that `--since`, `--until` and `--host` select."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The JSON output of `kbpg queries`. The keys are stable, and documented in docs/json.md."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from kbpg.capabilities.history.comparison import Change

@@ -3,8 +3,6 @@
 The page contains every range with its main statements, so it works as a file too, and a click queries no host.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace

@@ -1,7 +1,5 @@
 """Recognize the statements of kbpg, Patroni, the exporters and PgBouncer."""
 
-from __future__ import annotations
-
 import re
 
 from kbpg.engine.transport.sql import PROBE_MARK

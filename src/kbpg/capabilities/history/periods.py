@@ -4,8 +4,6 @@ Two hosts record each node, and each has periods of several lengths. Periods nes
 longest down: use the most complete copy of a period, unless its parts are more complete or fit the range better.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -1,11 +1,9 @@
 """Read the history of all nodes from the collectors that respond, and merge it."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from kbpg.capabilities.history.collector import CollectorClient
 from kbpg.capabilities.history.periods import StoredPeriod, build_trees, find_gaps
@@ -32,7 +30,6 @@ if TYPE_CHECKING:
     from kbpg.engine.context import Context
     from kbpg.engine.transport.host import Writer
 
-T = TypeVar("T")
 ALL_STATEMENTS = StatementFilter()
 MAX_POINTS = 1500
 """The default number of points per node in a time series: enough for a day by the minute."""
@@ -161,7 +158,7 @@ class History:
     def _choose(self, node: str, time_range: TimeRange, max_length: int) -> list[StoredPeriod]:
         return [copy for tree in self._trees[node] for copy in tree.choose(time_range, max_length)]
 
-    def _read(
+    def _read[T](
         self,
         request: Callable[[Selection], Request[list[T]]],
         time_range: TimeRange,
@@ -170,7 +167,7 @@ class History:
     ) -> list[T]:
         return [item for reply in self._call(request, time_range, only, max_length) for item in reply]
 
-    def _call(
+    def _call[T](
         self,
         request: Callable[[Selection], Request[T]],
         time_range: TimeRange,
@@ -193,7 +190,7 @@ def period_length(time_range: TimeRange, max_points: int) -> int:
     return next((length for length in PERIOD_LENGTHS if time_range.seconds <= length * max_points), DAY)
 
 
-def _group(items: Iterable[T], key: Callable[[T], Hashable]) -> Iterable[list[T]]:
+def _group[T](items: Iterable[T], key: Callable[[T], Hashable]) -> Iterable[list[T]]:
     groups = defaultdict(list)
     for item in items:
         groups[key(item)].append(item)

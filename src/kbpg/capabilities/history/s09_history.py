@@ -1,7 +1,5 @@
 """Step 09: a collector of the query history on each db host."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from functools import partial

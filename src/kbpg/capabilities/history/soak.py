@@ -1,7 +1,5 @@
 """The soak test's check that the collectors have come through its events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kbpg.capabilities.history.reader import History, open_history

@@ -1,11 +1,11 @@
 """The cost of each statement, from pg_stat_statements or from the history."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+
+lazy from psycopg.sql import SQL
 
 from kbpg.common.errors import HostError, Refused
 from kbpg.engine.model import Runtime
@@ -113,8 +113,6 @@ def count_live_evictions(runtime: Runtime, node: str) -> int:
 
 def reset_live_statements(runtime: Runtime, node: str) -> None:
     """Raises `Refused`, `HostError`."""
-    from psycopg.sql import SQL
-
     login = runtime.context.superuser_login()
     schema = _find_schema(runtime, node)
     sql.execute(runtime.hosts[node], login, SQL(f"select {schema}.pg_stat_statements_reset()"))

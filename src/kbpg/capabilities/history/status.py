@@ -1,7 +1,5 @@
 """Whether each node's statements reach the query history, according to its own collector."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The text output of `kbpg queries`. A statement has a line of its own, so that it is readable in 80 columns."""
 
-from __future__ import annotations
-
 import shutil
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,16 +1,11 @@
 """Combine the time series of all nodes into one."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from kbpg.common.units import DAY, HOUR, MINUTE
 from kbpg.on_host.history.model import LoadPoint, StatementPoint, TimeRange, Usage
-
-Point = TypeVar("Point", StatementPoint, LoadPoint)
 
 _STEPS = (MINUTE, 2 * MINUTE, 5 * MINUTE, 10 * MINUTE, 30 * MINUTE, HOUR, 3 * HOUR, 6 * HOUR, DAY)
 
@@ -34,7 +29,7 @@ class LoadInterval:
         return sum(self.sessions.values())
 
 
-def step_for(points: Sequence[Point], max_intervals: int) -> int:
+def step_for[Point: (StatementPoint, LoadPoint)](points: Sequence[Point], max_intervals: int) -> int:
     """Return a round number of seconds that divides the points, oldest first, into few enough intervals."""
     seconds = points[-1].range.end - points[0].range.start if points else 0
     return next((step for step in _STEPS if seconds <= step * max_intervals), DAY)
@@ -57,7 +52,9 @@ def load_over_time(points: Iterable[LoadPoint], step: int = MINUTE) -> list[Load
     return intervals
 
 
-def _group_by_time(points: Iterable[Point], step: int) -> list[list[Point]]:
+def _group_by_time[Point: (StatementPoint, LoadPoint)](
+    points: Iterable[Point], step: int
+) -> list[list[Point]]:
     """An old period may be longer than `step`. Its group then takes the shorter periods of other nodes too."""
     groups: list[list[Point]] = []
     group_end = 0
@@ -70,11 +67,11 @@ def _group_by_time(points: Iterable[Point], step: int) -> list[list[Point]]:
     return groups
 
 
-def _span(group: Sequence[Point]) -> TimeRange:
+def _span[Point: (StatementPoint, LoadPoint)](group: Sequence[Point]) -> TimeRange:
     return TimeRange(group[0].range.start, max(point.range.end for point in group))
 
 
-def _recorded_seconds(group: Sequence[Point]) -> int:
+def _recorded_seconds[Point: (StatementPoint, LoadPoint)](group: Sequence[Point]) -> int:
     """Return the longest time of any node. Adding each node's own rate would count clients twice after a failover."""
     by_node = Counter[str]()
     for point in group:

@@ -1,7 +1,5 @@
 """Summarize what sessions waited for, and who blocked them. All seconds are summed over sessions."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Log shipping by syslog over TLS."""
 
-from __future__ import annotations
-
 from kbpg.engine.capability import Capability, HookKind, StepEntry
 
 LOG_SHIPPING = Capability(

@@ -1,7 +1,5 @@
 """Health checks for log shipping."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """Step 10: a log shipper on every host."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The shipper's files, and the query for its status."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass
 

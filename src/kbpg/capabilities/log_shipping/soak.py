@@ -1,7 +1,5 @@
 """The soak test's check that the shippers have come through its events."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

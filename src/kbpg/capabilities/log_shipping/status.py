@@ -1,7 +1,5 @@
 """Whether each shipper's marker reaches the receiver."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Unattended maintenance."""
 
-from __future__ import annotations
-
 from kbpg.engine.capability import Capability, CommandEntry, HookKind, StepEntry
 
 MAINTENANCE = Capability(

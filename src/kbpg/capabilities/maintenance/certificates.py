@@ -1,7 +1,5 @@
 """Install the certificates of a renewal and have the services load them, while any other change stays pending."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from pathlib import PurePosixPath
 

@@ -1,7 +1,5 @@
 """`kbpg maintenance`: unattended updates in the inventory's window."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

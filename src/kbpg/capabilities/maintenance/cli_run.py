@@ -1,7 +1,5 @@
 """`kbpg maintenance run`: decide whether there is work in this window, do it, and record the result."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """`kbpg maintenance status`: the next window, the last result, and what is due."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime

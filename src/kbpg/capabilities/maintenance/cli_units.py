@@ -1,7 +1,5 @@
 """`kbpg maintenance units`: write the controller's systemd units."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shlex

@@ -1,7 +1,5 @@
 """Health checks for maintenance windows that failed, were skipped or were missed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

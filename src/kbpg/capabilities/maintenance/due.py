@@ -1,7 +1,5 @@
 """What the next window would do, and what clients would notice. Nothing here changes a host."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime

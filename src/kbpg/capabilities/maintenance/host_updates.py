@@ -1,7 +1,5 @@
 """Which packages a host can upgrade, and whether it needs a reboot."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Upgrade the packages of one host while the others keep serving."""
 
-from __future__ import annotations
-
 from kbpg.capabilities.maintenance.host_updates import may_interrupt_services, pending_packages
 from kbpg.cluster.replicas import find_primary
 from kbpg.common.errors import HostError

@@ -1,7 +1,5 @@
 """Check with TLS handshakes that the running services present their host's certificate."""
 
-from __future__ import annotations
-
 import struct
 from contextlib import closing
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The conditions under which unattended work may start. Each function raises `Refused` if its own is not met."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Step 11: give the hosts the first deadline, so that they also report a timer that never runs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """The soak event in which a maintenance run rebuilds the images, and reboots a host that asks for it."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kbpg.common.errors import KbpgError

@@ -1,7 +1,5 @@
 """The last maintenance run and the deadline for the next. Every host stores and exports them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The tasks of a maintenance run. Each raises `Postponed` if it cannot start, and another `KbpgError` if it fails."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """One maintenance run: the checks before each piece of work, and its record on the hosts."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress

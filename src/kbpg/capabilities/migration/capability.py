@@ -1,7 +1,5 @@
 """Major version upgrades, and imports from other servers."""
 
-from __future__ import annotations
-
 from kbpg.engine.capability import Capability, CommandEntry, HookKind
 
 MIGRATION = Capability(

@@ -1,7 +1,5 @@
 """Remove what an upgrade has added to the catalogs, from data that was backed up during that upgrade."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kbpg.capabilities.migration.services.agent import call_agent, local_server

@@ -1,7 +1,5 @@
 """The soak event that upgrades the cluster to a newer major version, and undoes that."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kbpg.drills.hooks import DrillHooks

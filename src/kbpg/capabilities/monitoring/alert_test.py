@@ -1,7 +1,5 @@
 """Send a test alert through Alertmanager's route, and find out which receivers accepted it."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Mapping

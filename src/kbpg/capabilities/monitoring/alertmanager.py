@@ -1,7 +1,5 @@
 """Alertmanager's configuration: the user's receivers, plus kbpg's default route and inhibition rules."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ There are few alerts, so that nobody turns them off: none fires during a planned
 causes one alert. Most exclusions are in the expressions, because the user's own Prometheus has its own Alertmanager.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

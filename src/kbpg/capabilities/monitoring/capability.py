@@ -1,7 +1,5 @@
 """Metrics exporters, Prometheus and alerts."""
 
-from __future__ import annotations
-
 from kbpg.engine.capability import Capability, CommandEntry, HookKind, StepEntry
 
 MONITORING = Capability(

@@ -1,7 +1,5 @@
 """`kbpg monitoring`: export health checks as metrics periodically, test alerts, and write Prometheus files."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """What became of one alert, according to Alertmanager's debug log. Its API and metrics do not report that."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

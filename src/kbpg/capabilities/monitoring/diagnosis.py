@@ -1,7 +1,5 @@
 """Health checks for the exporters, and for Prometheus and Alertmanager, which cannot alert on their own failure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kbpg.health.check import Check, Observation

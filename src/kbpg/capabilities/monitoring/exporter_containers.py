@@ -1,7 +1,5 @@
 """The exporters for hosts, PostgreSQL and PgBouncer."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial

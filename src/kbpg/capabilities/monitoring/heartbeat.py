@@ -1,7 +1,5 @@
 """The heartbeat: an alert that fires while alerts can be delivered, and that Alertmanager sends to the user's URL."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

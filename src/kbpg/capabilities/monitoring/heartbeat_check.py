@@ -1,7 +1,5 @@
 """Find out whether the heartbeat's service accepts it. Such a service raises no alert before the first call."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import closing
 from dataclasses import replace

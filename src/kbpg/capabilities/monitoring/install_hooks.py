@@ -1,7 +1,5 @@
 """Additions to the core's steps."""
 
-from __future__ import annotations
-
 from kbpg.engine.context import Context
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.pooler_processes import (

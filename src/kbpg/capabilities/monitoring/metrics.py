@@ -1,7 +1,5 @@
 """Export health check results in the Prometheus text exposition format."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime

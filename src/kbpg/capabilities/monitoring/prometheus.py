@@ -1,7 +1,5 @@
 """Prometheus's configuration: scrape targets, alert rules and the Alertmanager address."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Step 08: metrics exporters on every host and, if configured, Prometheus."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kbpg.capabilities.monitoring import server_containers

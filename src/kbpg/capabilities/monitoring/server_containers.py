@@ -3,8 +3,6 @@
 Neither has authentication, and both expose everything about the cluster, so they listen only on the loopback address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """A standby cluster at a second site."""
 
-from __future__ import annotations
-
 from kbpg.engine.capability import Capability, CommandEntry, HookKind
 
 SITES = Capability(

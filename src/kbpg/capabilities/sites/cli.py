@@ -1,7 +1,5 @@
 """`kbpg site`: switch between two sites, promote the standby, and rejoin the former source."""
 
-from __future__ import annotations
-
 from kbpg.capabilities.sites.cli_promote import promote
 from kbpg.capabilities.sites.cli_rejoin import discard, rejoin
 from kbpg.capabilities.sites.cli_switchover import switchover

@@ -1,7 +1,5 @@
 """`kbpg site promote`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """`kbpg site rejoin` and `kbpg site discard`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import typer

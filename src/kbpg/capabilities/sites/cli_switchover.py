@@ -1,7 +1,5 @@
 """`kbpg site switchover`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """Read and change the role of one site's cluster."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

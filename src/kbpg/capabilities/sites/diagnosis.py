@@ -1,7 +1,5 @@
 """The findings about a second site."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """`apply-all` on a standby succeeds only if it streams from the source."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kbpg.capabilities.sites.state import site_fact, site_report

@@ -1,7 +1,5 @@
 """A role reaches the standby by replication, but its access rule does not. The rule must be there first."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from kbpg.capabilities.sites.state import peer_of, site_fact, site_name, site_report

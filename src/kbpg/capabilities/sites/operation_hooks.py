@@ -1,7 +1,5 @@
 """Tell `kbpg destroy` which site it is about to remove."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from kbpg.capabilities.sites.state import SiteReport, site_fact, site_name

@@ -1,7 +1,5 @@
 """Promote a site without the other's help."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 from kbpg.capabilities.sites.cluster import SiteCluster, next_epoch

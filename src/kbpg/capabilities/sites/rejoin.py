@@ -1,7 +1,5 @@
 """Make a fenced or outdated site the standby with a new clone, and keep its data until the user discards it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from kbpg.capabilities.sites.cluster import TIMEOUT, SiteCluster

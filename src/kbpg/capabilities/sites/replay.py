@@ -1,7 +1,5 @@
 """Before a promotion, let the standby replay all WAL that it can still get, and find out what it lacks."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Refuse, before any change, the commands that do not fit a site's role."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kbpg.capabilities.sites.new_roles import require_rules_at_standby

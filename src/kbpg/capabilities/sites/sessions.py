@@ -1,7 +1,5 @@
 """Open sessions with both sites."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace

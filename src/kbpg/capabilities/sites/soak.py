@@ -1,7 +1,5 @@
 """The soak test's site switchover and promotion, and the other events that can run with a standby."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kbpg.capabilities.sites.cluster import TIMEOUT, SiteCluster

@@ -1,7 +1,5 @@
 """What a node reports about its site. on_host/node/site.py explains the fields."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

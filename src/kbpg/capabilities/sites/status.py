@@ -1,7 +1,5 @@
 """The site's role and the standby's lag, as this site's own nodes see them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

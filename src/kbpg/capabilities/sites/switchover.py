@@ -1,7 +1,5 @@
 """Make the standby the source and the source its standby, while the clients of both sites are paused."""
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Apply steps at one site: what `apply-all`, `step` and the commands built on them do."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 
@@ -22,6 +20,10 @@ from kbpg.health.production import ProductionGap, find_production_gaps, producti
 from kbpg.services import tls_change
 from kbpg.services.consensus_record import is_migration_due
 from kbpg.services.membership import UnlistedHost, find_unlisted_hosts, membership_facts
+lazy from kbpg.cli.applying.consensus_migration import with_migration_phases
+lazy from kbpg.cli.applying.host_removal import remove_hosts
+lazy from kbpg.steps import partial_run
+lazy from kbpg.steps.resources.certificate_names import refuse_partial_run_during_rename
 
 LAST_SERVICE_STEP = 4
 """The last step that configures services; later steps only use them."""
@@ -44,8 +46,6 @@ def apply_steps(run: ApplyRun) -> Report:
         run_steps,
     ]
     if is_migration_due(run.session.context, Facts(run.session.known, CONTROLLER)):
-        from kbpg.cli.applying.consensus_migration import with_migration_phases  # seldom needed
-
         phases = with_migration_phases(run.session, phases)
     return run.execute(phases)
 
@@ -104,18 +104,12 @@ def remove_unlisted_hosts(run: ApplyRun) -> None:
         return
     if run.create_engine(session.context).unmet_requirements(run.request.steps):
         return
-    from kbpg.cli.applying.host_removal import remove_hosts  # seldom needed
-
     tls_change.is_tls_mode_changing(session.context, session.hosts, session.known)  # allows both modes
     run.earlier_changes += remove_hosts(run.options, run.console, session, unlisted_hosts)
 
 
 def refuse_partial_rename(run: ApplyRun) -> None:
     """Only a full run can change the names in the certificates."""
-    from kbpg.steps.resources.certificate_names import (
-        refuse_partial_run_during_rename,  # loaded while connecting
-    )
-
     if run.request.partial_name:
         refuse_partial_run_during_rename(run.session.context, run.session.hosts, run.request.partial_name)
 
@@ -142,8 +136,6 @@ def accept_both_tls_modes(run: ApplyRun) -> None:
 
 def run_steps(run: ApplyRun) -> None:
     """Check all requirements, then fix what differs, step by step. `steps/__init__.py` lists the steps."""
-    from kbpg.steps import partial_run  # not needed before the hosts are connected
-
     context = run.session.context
     steps = run.request.steps
     only_checked = [

@@ -1,7 +1,5 @@
 """Plan and apply the steps at both sites, in the order that the changes need."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -18,6 +16,8 @@ from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.inventory.topology import SiteRole
 from kbpg.services.site_changes import WHOLE_INVENTORY, SharedChange, read_pending_changes
+lazy from kbpg.operations import standby_first
+lazy from kbpg.operations.client_certificates import merge_into_controller
 
 
 def run_at_each_site(sites: AllSites, change: SharedChange, run: Callable[[Target], Applied]) -> int:
@@ -40,8 +40,6 @@ def run_at_each_site(sites: AllSites, change: SharedChange, run: Callable[[Targe
 
 
 def apply_to_all_sites(options: Options, steps: Sequence[Step]) -> int:
-    from kbpg.operations.client_certificates import merge_into_controller  # only this needs it
-
     with open_all_sites(options) as sites:
         sites.require_source()
         merge_into_controller([target.connection for target in sites.targets if target.connection])
@@ -62,8 +60,6 @@ def apply_to_all_sites(options: Options, steps: Sequence[Step]) -> int:
 
 def _prepare_standby(sites: AllSites, steps: Sequence[Step]) -> Applied | None:
     """Apply what the standby needs before the source changes; None if there is nothing that can be."""
-    from kbpg.operations import standby_first  # imports step 02
-
     source = sites.source.connection
     standby = sites.standby
     if not (source and standby):

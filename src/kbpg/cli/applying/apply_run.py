@@ -1,7 +1,5 @@
 """The request, the state and the result of applying steps at one site. The phases are in `apply.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial

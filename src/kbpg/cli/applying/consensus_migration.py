@@ -1,7 +1,5 @@
 """The part of `plan` and `apply-all` that migrates a cluster to the inventory's consensus store."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The part of `plan` and `apply-all` that removes the hosts which the inventory no longer lists."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace

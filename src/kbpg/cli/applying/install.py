@@ -1,7 +1,5 @@
 """`kbpg plan`, `apply-all` and `step`: run the installation steps, or show what they would change."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Sequence
 from dataclasses import replace
@@ -21,6 +19,7 @@ from kbpg.common.errors import UsageError
 from kbpg.engine.model import Step
 from kbpg.engine.needs import Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
+lazy from kbpg.steps import s01_prepare, s02_patroni, s04_pgbouncer
 
 app = command_group()
 
@@ -110,8 +109,6 @@ def _all_steps(options: Options, *, adopting: bool, allow_collation_change: bool
         raise UsageError("--adopt and --host cannot be combined", hint="only a whole cluster can be adopted")
     if not (adopting or allow_collation_change):
         return catalogue.all_steps(options.capabilities)
-    from kbpg.steps import s01_prepare, s02_patroni, s04_pgbouncer  # otherwise loaded while connecting
-
     stages = {
         catalogue.PREPARE: partial(
             s01_prepare.stages, adopting=adopting, allow_collation_change=allow_collation_change

@@ -1,7 +1,5 @@
 """Warn of an MTU problem while a command runs, because the same problem can stall its own SSH connections."""
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Show what applying the steps would change at one site."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -27,6 +25,11 @@ from kbpg.engine.transport.host import Writer
 from kbpg.services.consensus_record import is_migration_due
 from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import NoPrimary
+lazy from kbpg.cli.applying.consensus_migration import migration_outcome, session_record
+lazy from kbpg.cli.applying.host_removal import plan_removal, prepend_removal
+lazy from kbpg.cluster.outage.reader import describe_missing_primary
+lazy from kbpg.cluster.switchover_warnings import switchover_warnings
+lazy from kbpg.steps.partial_run import limit_check_steps
 
 PLAN_NEEDS = Needs(
     Access.PLAN,
@@ -101,8 +104,6 @@ def plan_site(options: Options, console: Console, steps: Sequence[Step], *, remo
     with closing(mtu), opening as session:
         report = _plan_steps_and_migration(session, steps, preparation)
         if removes_hosts and (unlisted_hosts := read_unlisted_hosts(session)):
-            from kbpg.cli.applying.host_removal import plan_removal, prepend_removal  # seldom needed
-
             removal = plan_removal(options, console, session, unlisted_hosts)
             report.outcomes = prepend_removal(removal, report.outcomes)
         report.outcomes[:0] = plan_outcomes(session)
@@ -113,8 +114,6 @@ def plan_site(options: Options, console: Console, steps: Sequence[Step], *, remo
 
 
 def _report_missing_primary(report: Report, runtime: Runtime, console: Console) -> list[str]:
-    from kbpg.cluster.outage.reader import describe_missing_primary  # seldom needed
-
     lacks_primary = any(isinstance(outcome.not_known, NoPrimary) for outcome in report.outcomes)
     if not lacks_primary or output.is_first_installation(report, runtime.context):
         return []
@@ -126,16 +125,12 @@ def _report_missing_primary(report: Report, runtime: Runtime, console: Console) 
 def _plan_steps_and_migration(
     session: Session, steps: Sequence[Step], preparation: StepPreparation
 ) -> Report:
-    from kbpg.steps.partial_run import limit_check_steps  # not needed before the hosts are connected
-
     steps = [*steps, *limit_check_steps(session.context, steps)]
     run = Run(
         session.context, session.hosts, session.controller, known=preparation.stages_for(session.context)
     )
     if not is_migration_due(session.context, Facts(session.known, CONTROLLER)):
         return run.plan(steps)
-    from kbpg.cli.applying.consensus_migration import migration_outcome, session_record  # seldom needed
-
     record = session_record(session)
     # During a migration, the nodes differ from either store's configuration
     report = Report() if record.leaving else run.plan(steps)
@@ -145,8 +140,6 @@ def _plan_steps_and_migration(
 
 def _add_switchover_warning(report: Report, runtime: Runtime) -> None:
     """Add any warning about what it loses to the first change that causes a switchover."""
-    from kbpg.cluster.switchover_warnings import switchover_warnings  # seldom needed
-
     for index, outcome in enumerate(report.outcomes):
         replaces_only_node = (outcome.impact, outcome.resource) == (Impact.DOWNTIME, f"container:{PATRONI}")
         if outcome.impact is Impact.SWITCHOVER or replaces_only_node:

@@ -1,7 +1,5 @@
 """The hosts' record in commands: `inventory history` and `diff`, and its part in `plan` and `apply-all`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

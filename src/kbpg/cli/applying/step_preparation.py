@@ -1,7 +1,5 @@
 """What `plan` and `apply-all` do while their session is being opened."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """`kbpg access`: explain the access rules; issue, list and revoke client certificates."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager

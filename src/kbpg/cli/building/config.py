@@ -1,7 +1,5 @@
 """`kbpg config`: show and change the PostgreSQL and Patroni settings that all nodes share."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """`kbpg credentials`: show, rotate and recover passwords, renew certificates."""
 
-from __future__ import annotations
-
 import getpass
 import json
 import sys

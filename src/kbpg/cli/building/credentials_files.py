@@ -1,7 +1,5 @@
 """The `kbpg credentials` commands that change only local files, and the entry point of `replace-ca`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict, replace
@@ -27,9 +25,10 @@ from kbpg.credentials.model import BACKUP_KEY, EXTERNAL_SECRET_NAMES, NAMES, REQ
 from kbpg.engine.needs import NO_SESSION
 from kbpg.engine.options import Options
 from kbpg.inventory.load import load
+lazy from kbpg.credentials.directory import CredentialsDirectory
+lazy from kbpg.credentials.members import clean_name, from_argument, select
 
 if TYPE_CHECKING:
-    from kbpg.credentials.directory import CredentialsDirectory
     from kbpg.credentials.members import Member
 
 app = command_group()
@@ -187,8 +186,6 @@ def add(
     name: Annotated[str, typer.Option("--name", help="The member's name. Default: the key's comment.")] = "",
 ) -> None:
     """Add members, and re-encrypt every file."""
-    from kbpg.credentials.members import clean_name
-
     directory = _open_directory(ctx.obj, encrypted=True)
     team = {member.key: member for member in directory.members()}
     for member in _parse_keys(keys):
@@ -204,8 +201,6 @@ def remove(
     who: Annotated[list[str], typer.Argument(metavar="MEMBER", help="A name, a public key, or its file.")],
 ) -> None:
     """Remove members, re-encrypt every file, and list the secrets to replace."""
-    from kbpg.credentials.members import select
-
     directory = _open_directory(ctx.obj, encrypted=True)
     team = directory.members()
     leaving = {member for word in who for member in select(team, word)}
@@ -218,8 +213,6 @@ def remove(
 
 
 def _open_directory(options: Options, *, encrypted: bool = False) -> CredentialsDirectory:
-    from kbpg.credentials.directory import CredentialsDirectory  # imports the age library
-
     directory = CredentialsDirectory(load(options.inventory_path))
     if encrypted and not directory.members():
         raise UsageError(f"{directory.path} has no members yet", hint="kbpg credentials encrypt KEY…")
@@ -227,8 +220,6 @@ def _open_directory(options: Options, *, encrypted: bool = False) -> Credentials
 
 
 def _parse_keys(words: Sequence[str]) -> list[Member]:
-    from kbpg.credentials.members import from_argument
-
     return [member for word in words for member in from_argument(word)]
 
 

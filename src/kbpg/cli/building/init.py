@@ -1,7 +1,5 @@
 """`kbpg init`: write a new inventory."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`kbpg inventory`: validate the inventory, print its schema, and compare it with those that were applied."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -11,6 +9,12 @@ import typer
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.engine.needs import NO_SESSION, READ_LOST_FILES
+lazy from kbpg.cli.applying.records import show_diff, show_history
+lazy from kbpg.cli.building.pull import pull_inventory
+lazy from kbpg.inventory.harmful_settings import harmful_settings_warning
+lazy from kbpg.inventory.load import load
+lazy from kbpg.inventory.rules.sites import differences_warning
+lazy from kbpg.inventory.schema import json_schema
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
@@ -27,10 +31,6 @@ RevisionArgument = Annotated[
 @declares(NO_SESSION)
 def check(ctx: typer.Context) -> None:
     """Validate the inventory file. No host is contacted."""
-    from kbpg.inventory.harmful_settings import harmful_settings_warning
-    from kbpg.inventory.load import load
-    from kbpg.inventory.rules.sites import differences_warning
-
     inventory = load(ctx.obj.inventory_path)
     if inventory.pair_error:
         raise inventory.pair_error
@@ -43,8 +43,6 @@ def check(ctx: typer.Context) -> None:
 @declares(NO_SESSION)
 def schema() -> None:
     """Print the JSON Schema of the inventory, for editors."""
-    from kbpg.inventory.schema import json_schema
-
     typer.echo(json.dumps(json_schema(), indent=2, ensure_ascii=False))
 
 
@@ -52,8 +50,6 @@ def schema() -> None:
 @declares(READ_LOST_FILES)
 def history(ctx: typer.Context) -> None:
     """List the inventories that were applied to the cluster: by whom, when, and what they changed."""
-    from kbpg.cli.applying.records import show_history
-
     show_history(ctx.obj)
 
 
@@ -64,8 +60,6 @@ def diff(ctx: typer.Context, revision: RevisionArgument = None) -> None:
 
     Exit code 0: the same settings; 3: they differ.
     """
-    from kbpg.cli.applying.records import show_diff
-
     raise typer.Exit(show_diff(ctx.obj, revision))
 
 
@@ -86,8 +80,6 @@ def pull(
     ] = None,
 ) -> None:
     """Replace the file with the applied inventory. Asks first if the file has edits that were never applied."""
-    from kbpg.cli.building.pull import pull_inventory
-
     pull_inventory(ctx.obj, revision, from_host, allow_path or ())
 
 

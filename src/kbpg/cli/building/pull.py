@@ -1,7 +1,5 @@
 """`kbpg inventory pull`: show and confirm the recorded files, then write them."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """`kbpg credentials replace-ca`: its sessions, prompts and output. The work is in `operations/replace_ca.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace

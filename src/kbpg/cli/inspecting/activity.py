@@ -1,7 +1,5 @@
 """`kbpg top`: the current activity of the primary."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict
 

@@ -1,7 +1,5 @@
 """`kbpg app`: add a database and its owner role for an application, and print the connection settings."""
 
-from __future__ import annotations
-
 import difflib
 import json
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """`kbpg psql`: attach the user's terminal or pipe to a process on a host."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator, Sequence

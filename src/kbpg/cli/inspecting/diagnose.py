@@ -1,7 +1,5 @@
 """`kbpg diagnose`: check every host once and report the findings, most severe first."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import Counter
@@ -30,6 +28,8 @@ from kbpg.health.finding import Finding, Severity
 from kbpg.health.first_result import read_first_result
 from kbpg.health.promise_queries import StartedProbes, diagnosis_probes
 from kbpg.health.slowness import DIAGNOSIS_DEADLINE
+lazy from kbpg.cli.inspecting import repairs
+lazy from kbpg.health.diagnose import EarlyFindings, diagnose_cluster
 
 if TYPE_CHECKING:
     from kbpg.health.diagnose import Diagnosis
@@ -71,8 +71,6 @@ def repair(ctx: typer.Context) -> None:
 
     The exit code is that of kbpg diagnose, for the findings that remain.
     """
-    from kbpg.cli.inspecting import repairs  # imports every check and step
-
     options: Options = ctx.obj
     terminal = sys.stdin.isatty()
     with Console.from_options(options) as console:
@@ -122,8 +120,6 @@ def open_session_and_diagnose(
 def _diagnose(session: Session, early: EarlyReport) -> Diagnosis:
     started = time.monotonic()
     probes = run_in_background(_assess_and_start_probes, session, early)
-
-    from kbpg.health.diagnose import EarlyFindings, diagnose_cluster  # slow, so while the hosts answer
 
     observer = EarlyFindings(early.log_finding).examine if early.is_enabled else None
     found = diagnose_cluster(

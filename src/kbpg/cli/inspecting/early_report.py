@@ -1,7 +1,5 @@
 """What `kbpg diagnose` logs before its report, while checks are still running."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from kbpg.cli.console import Console, Style

@@ -1,7 +1,5 @@
 """`kbpg journal`: show who ran what on which hosts, from the journal files next to the inventory."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Iterator
 from datetime import datetime

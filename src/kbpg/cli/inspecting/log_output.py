@@ -1,7 +1,5 @@
 """Print log entries: in columns, as the service wrote them, or as JSON."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """`kbpg logs`: the logs of all hosts and services, merged by time."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """`kbpg diagnose repair`: ask about each repair, and report its result."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kbpg.cli.applying.all_sites import read_site_role

@@ -1,7 +1,5 @@
 """`kbpg status`: show the cluster on one screen, once or continuously."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -42,6 +40,9 @@ from kbpg.health.slowness import STATUS_TIMEOUTS
 from kbpg.health.status import ClusterStatus, collect_status
 from kbpg.health.status_hooks import StatusHooks
 from kbpg.services.hooks import ServiceHooks
+lazy from kbpg.cli.report.files import prepare_report_directory, write_report_files
+lazy from kbpg.cli.report.http_server import serve_page
+lazy from kbpg.cli.report.status import render_html
 
 WATCH_SECONDS = 2
 """Seconds between refreshes of `status --watch`, about the same as Patroni's loop interval."""
@@ -140,10 +141,6 @@ def show_status(options: Options, *, every: float | None = None, page: Path | No
     With `every`, refresh at that interval in seconds until Ctrl-C, and return 0. `page` is an HTML file to write.
     """
     if page:
-        from kbpg.cli.report.files import (
-            prepare_report_directory,  # imports the template engine, which the screen does not need
-        )
-
         prepare_report_directory(page.parent)
     deadline = STATUS_CONNECT_DEADLINE
     if every is None:  # --watch reconnects in the background
@@ -172,8 +169,6 @@ def serve_status(options: Options, port: int, every: float) -> int:
 
     The hosts are queried on each request, but at most once in `every` seconds.
     """
-    from kbpg.cli.report.http_server import serve_page
-
     turn = threading.Lock()
     status: ClusterStatus | None = None
     collected_at = 0.0
@@ -213,16 +208,12 @@ def _reconnecting_hosts(
 def _render_page(
     status: ClusterStatus, sections: Sequence[PageSection], options: Options, every: float | None = None
 ) -> str:
-    from kbpg.cli.report.status import render_html
-
     facts = list(labelled_summary_lines(status))
     return options.mask_secrets(render_html(status, facts, every=every, sections=sections))
 
 
 def _write_page(page: Path, text: str) -> None:
     """Raises `KbpgError`."""
-    from kbpg.cli.report.files import write_report_files
-
     write_report_files(page.parent, {}, {page.name: lambda _: text})
 
 

@@ -1,7 +1,5 @@
 """Format the cluster's status as a screen of text, and as JSON."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """`kbpg support-bundle`: write what a bug report needs into one file."""
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """`kbpg uri`: connection strings."""
 
-from __future__ import annotations
-
 import difflib
 import json
 from typing import Annotated

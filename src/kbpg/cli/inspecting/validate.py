@@ -1,7 +1,5 @@
 """`kbpg validate`: run the acceptance tests, print the results and write a report."""
 
-from __future__ import annotations
-
 import signal
 from itertools import groupby
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`kbpg destroy`: list what will be removed, confirm, uninstall the cluster and report what remains."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """`kbpg images`: update, roll back, save and load the container images."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime

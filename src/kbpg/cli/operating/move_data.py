@@ -1,7 +1,5 @@
 """`kbpg move-data`: move the nodes' data to another volume."""
 
-from __future__ import annotations
-
 import re
 from pathlib import PurePosixPath
 from typing import Annotated

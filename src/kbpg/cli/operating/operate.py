@@ -1,7 +1,5 @@
 """`kbpg switchover`, `failover`, `restart`, `reinit`, `reconnect`, `pause` and `resume`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, replace

@@ -1,7 +1,5 @@
 """`kbpg reboot`: a rolling reboot of the hosts."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from typing import Annotated

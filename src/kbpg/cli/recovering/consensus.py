@@ -1,7 +1,5 @@
 """`kbpg consensus`: show the members of the consensus store, remove one, or rebuild it."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """`kbpg failover fence`. The primary's host is locked and used only if its Patroni does not respond."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation

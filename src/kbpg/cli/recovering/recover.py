@@ -1,7 +1,5 @@
 """`kbpg recover`: rebuild the inventories and credentials from the hosts of one site."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import sys

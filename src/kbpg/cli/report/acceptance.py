@@ -1,7 +1,5 @@
 """Build the `kbpg validate` report and render it as Markdown, self-contained HTML and JUnit XML."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence

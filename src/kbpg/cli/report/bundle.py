@@ -1,7 +1,5 @@
 """Collect the files of a support bundle. Whatever a host or the user has written passes `bundle_filter.py`."""
 
-from __future__ import annotations
-
 import io
 import json
 import platform

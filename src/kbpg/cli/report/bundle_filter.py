@@ -1,7 +1,5 @@
 """What a support bundle may contain. A key, log or command that is not listed here is withheld."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

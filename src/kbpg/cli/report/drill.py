@@ -1,7 +1,5 @@
 """Summarize drill results and render them as Markdown and self-contained HTML."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from statistics import median

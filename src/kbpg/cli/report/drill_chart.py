@@ -4,14 +4,12 @@ From top to bottom: event labels, writes through PgBouncer with the outage, the 
 latency, direct writes, reads, and a shared axis in seconds since the fault.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby, zip_longest
 from statistics import median
-from typing import Any, TypeVar
+from typing import Any
 
 from kbpg.cli.report.acceptance import seconds
 
@@ -109,7 +107,6 @@ def _labels_overlap(one: Label, other: Label) -> bool:
 
 
 Span = tuple[float, float]
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -164,7 +161,7 @@ def _merge_bins(group: Sequence[TimeBin]) -> TimeBin:
     )
 
 
-def without_none(values: Iterable[T | None]) -> list[T]:
+def without_none[T](values: Iterable[T | None]) -> list[T]:
     return [value for value in values if value is not None]
 
 

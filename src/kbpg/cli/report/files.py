@@ -1,7 +1,5 @@
 """Write report files atomically. They contain no secrets and are world-readable."""
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """Serve the status page on the loopback interface, generating it on request."""
 
-from __future__ import annotations
-
 import secrets
 from base64 import b64encode
 from collections.abc import Callable, Sequence

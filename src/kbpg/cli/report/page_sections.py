@@ -1,7 +1,5 @@
 """What capabilities add to the status page. It is read in the background, so that it never delays the status."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Render the cluster's status as a self-contained HTML page, without secrets."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Lay out the cards and lines of the SVG topology diagram, for wide and for narrow screens."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial

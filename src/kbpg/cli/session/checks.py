@@ -3,8 +3,6 @@
 Outdated files are checked in `outdated_files.py`, and a capability checks its own situations in `before_command`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -27,6 +25,7 @@ from kbpg.services.consensus_record import (
     is_migration_due,
     with_installed_store,
 )
+lazy from kbpg.services.installed_certificates import certificate_facts, missed_replacement_error
 
 if TYPE_CHECKING:
     from kbpg.engine.options import Options
@@ -70,8 +69,6 @@ def check_ca_replacement(opening: OpeningSession, needs: Needs, known: FactStore
     context = opening.context
     if not context.pki.former_ca or needs.diagnoses or Situation.MISSED_CA_REPLACEMENT in needs.runs_despite:
         return
-    from kbpg.services.installed_certificates import certificate_facts, missed_replacement_error
-
     gather(opening.hosts, known, certificate_facts(context))
     error = missed_replacement_error(context, Facts(known, CONTROLLER), installs=needs.installs_certificates)
     if error is None:

@@ -1,7 +1,5 @@
 """Read the inventory, the credentials and the certificates on the controller."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -19,6 +17,8 @@ from kbpg.engine.context import Context, Scope, TransactionPolicy
 from kbpg.engine.transport.trust import Trust
 from kbpg.inventory.load import load
 from kbpg.inventory.types import CLIENT
+lazy from kbpg.credentials.certificates.loading import pki_for_inventory
+lazy from kbpg.credentials.external_services import load_etcd_certificates
 
 if TYPE_CHECKING:
     from kbpg.engine.options import Options
@@ -60,9 +60,6 @@ def load_inventory_and_credentials(
     `new_keys`: all are reissued. `lenient`: keys that other users can read are not an error. `salvaging`: without a
     credentials file, the external secrets are not required.
     """
-    from kbpg.credentials.certificates.loading import pki_for_inventory  # imports cryptography
-    from kbpg.credentials.external_services import load_etcd_certificates
-
     inventory = load(options.inventory_path)
     for name in sorted(options.limit):
         inventory.host(name)

@@ -1,7 +1,5 @@
 """Take the passwords and certificates that the controller lacks from the hosts that use them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from kbpg.cli.session.files import require_complete_credentials
@@ -12,14 +10,14 @@ from kbpg.credentials.model import all_secrets
 from kbpg.engine.context import Context
 from kbpg.engine.journal import Redactor
 from kbpg.engine.needs import Effect, Needs, Situation
+lazy from kbpg.operations import password_adoption
+lazy from kbpg.services.installed_certificates import with_certificates_from_hosts
 
 
 def with_missing_certificates(opening: OpeningSession, needs: Needs, redactor: Redactor) -> Context:
     context = opening.context
     if not (context.pki.unavailable and needs.installs_certificates):
         return context
-    from kbpg.services.installed_certificates import with_certificates_from_hosts  # seldom needed
-
     renews = Effect.RENEWS_CERTIFICATES in needs.effects
     selected = {name: host for name, host in opening.hosts.items() if name in context.scope}
     context = with_certificates_from_hosts(context, selected, early=renews)
@@ -36,8 +34,6 @@ def with_missing_passwords(session: Session, needs: Needs) -> Session:
     missing = found.missing_needed_names if needs.takes_lock else found.missing_names
     if not missing:
         return session
-    from kbpg.operations import password_adoption  # seldom needed
-
     context = session.context
     on_hosts = password_adoption.read_passwords_from_hosts(
         context.inventory, session.hosts, context.capabilities

@@ -1,7 +1,5 @@
 """Open a session's journal, and show its commands with `-v`."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Let an operation finish without a lost host, which can be installed only afterwards."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ The inventory and credentials are always validated before the first connection i
 affects no host.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import socket
@@ -51,6 +49,7 @@ from kbpg.services.consensus_record import record_facts, with_installed_store
 from kbpg.services.locked_roles import rule_file_facts, with_locked_roles
 from kbpg.services.serving import serving_context
 from kbpg.services.state_file import UPGRADE_STATE
+lazy from kbpg.cli.session.lost_hosts import without_lost_hosts
 
 if TYPE_CHECKING:
     from kbpg.common.parallel import Task
@@ -202,8 +201,6 @@ def _handle_unreachable_hosts(
 ) -> OpeningSession:
     """Leave out the lost hosts, or refuse the command, if its needs require that."""
     if Effect.LEAVES_OUT_LOST_HOSTS in needs.effects:
-        from kbpg.cli.session.lost_hosts import without_lost_hosts  # seldom needed
-
         preloading.result()
         return without_lost_hosts(opening, unreachable)
     if unreachable and needs.is_refused_by(Situation.UNREACHABLE_HOST):

@@ -1,7 +1,5 @@
 """Compare the controller's files with the hosts' record, and refuse the command or warn if they are outdated."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -15,6 +13,8 @@ from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.gather import gather
 from kbpg.engine.model import CONTROLLER
 from kbpg.engine.needs import Access, Needs, Situation
+lazy from kbpg.health.batch import query_hosts
+lazy from kbpg.services.installed_certificates import are_nodes_trusted, certificate_facts
 
 BACKGROUND_READ_TIMEOUT = 2.0
 """Seconds; no longer than `kbpg status` waits for its own queries."""
@@ -65,8 +65,6 @@ def _uses_superseded_secret(
     opening: OpeningSession, needs: Needs, records: Records, known: FactStore
 ) -> bool:
     """A command that installs no certificate can work with an outdated CA as long as that verifies the nodes."""
-    from kbpg.services.installed_certificates import are_nodes_trusted, certificate_facts
-
     if needs.secrets is None:
         return True
     context = opening.context
@@ -90,7 +88,6 @@ def _warn_about_local_files(opening: OpeningSession, read_records: RecordsReader
 
 def _warn_in_background(opening: OpeningSession, read_records: RecordsReader) -> Task[None]:
     """Read the db hosts' record alongside the command's own queries."""
-    from kbpg.health.batch import query_hosts
 
     def warn() -> None:
         context = opening.context

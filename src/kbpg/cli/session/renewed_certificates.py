@@ -1,7 +1,5 @@
 """Use the certificates that a maintenance window has renewed, so that the controller's files stay current."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -20,6 +18,7 @@ from kbpg.engine.needs import Access, Needs
 from kbpg.engine.transport.host import Writer
 from kbpg.engine.transport.trust import CERTIFICATE
 from kbpg.services.installed_certificates import RENEWED_STATE, installed_tls_fact
+lazy from kbpg.health.batch import query_hosts
 
 SLOW_READ_TIMEOUT = 15.0
 """Seconds. Without an answer, the controller's expired files would be reported as a fault of the cluster."""
@@ -51,8 +50,6 @@ def _read_candidates(
         for name in hosts:
             queries[name].append(installed_tls_fact(context, name, CERTIFICATE))
     if timeout:
-        from kbpg.health.batch import query_hosts  # gives up on a host that hangs
-
         facts = query_hosts(hosts, queries, deadline=timeout)
     else:
         known = FactStore()

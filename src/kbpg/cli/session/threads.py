@@ -1,7 +1,5 @@
 """Load code while the hosts are being connected, and release waiting threads on Ctrl-C."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import signal

@@ -1,7 +1,5 @@
 """Find and finish the workflows that an earlier command has left unfinished."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable
 

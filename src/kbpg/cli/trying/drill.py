@@ -1,7 +1,5 @@
 """`kbpg drill`: inject faults and report what clients saw."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Sequence

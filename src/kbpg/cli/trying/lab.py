@@ -1,7 +1,5 @@
 """`kbpg lab`: disposable hosts in containers on this machine."""
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """`kbpg drill soak`: its preconditions, progress lines and result."""
 
-from __future__ import annotations
-
 import secrets
 from dataclasses import asdict
 from datetime import UTC, datetime

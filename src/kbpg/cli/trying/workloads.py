@@ -1,7 +1,5 @@
 """`kbpg drill workloads`: its preconditions and result."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import asdict
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The promises that the hosts' own probes verify: each service would start, and each node could follow the others."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Whether PostgreSQL's messages reach the container's log, which `kbpg logs` and the log shipper read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """A problem, and what its kind means for each command."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 

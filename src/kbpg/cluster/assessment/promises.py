@@ -1,7 +1,5 @@
 """What a healthy cluster promises, and the result of exercising one part of a promise."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

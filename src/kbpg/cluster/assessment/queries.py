@@ -1,7 +1,5 @@
 """The facts from which the cluster's health is assessed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any

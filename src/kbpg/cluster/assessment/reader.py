@@ -1,10 +1,8 @@
 """Combine query results into the cluster's state: which source is trusted for what."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from kbpg.cluster.assessment.queries import AssessmentQueries, PortFact
 from kbpg.cluster.assessment.state import (
@@ -36,8 +34,6 @@ from kbpg.services.patroni import (
 from kbpg.services.pgbouncer import PgBouncerStatus
 from kbpg.services.quorum import Consensus
 from kbpg.services.virtual_ip import client_errors, foreign_holder, holders
-
-T = TypeVar("T")
 
 
 class StateReader:
@@ -283,7 +279,7 @@ class StateReader:
 
     # --- Query results ---
 
-    def _values(self, fact: Fact[T] | None, hosts: Sequence[str]) -> dict[str, T]:
+    def _values[T](self, fact: Fact[T] | None, hosts: Sequence[str]) -> dict[str, T]:
         answers = {name: self._facts.get_or_none(fact, name) for name in hosts if fact}
         return {name: answer for name, answer in answers.items() if answer is not None}
 

@@ -1,7 +1,5 @@
 """Every kind of problem, next to the rule that finds it. Within a component, the worst for clients comes first."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 

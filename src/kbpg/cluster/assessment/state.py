@@ -1,7 +1,5 @@
 """The observed state of the cluster. The fields of its parts are keys of `status --json`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

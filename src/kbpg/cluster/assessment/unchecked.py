@@ -1,7 +1,5 @@
 """Report a host as slow, instead of drawing conclusions from the queries that it had no time to answer."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from kbpg.cluster.assessment import rules

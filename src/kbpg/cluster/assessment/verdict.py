@@ -1,7 +1,5 @@
 """The assessment: the cluster's state and problems, and the verdicts that follow from them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Combine the probes' results: one problem for each failure, and one status for each promise."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 

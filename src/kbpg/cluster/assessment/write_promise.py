@@ -4,8 +4,6 @@ The catalogs decide for all databases at once. Logins through the proxies catch 
 Whether commits finish is measured by the primary's own probes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,11 +1,8 @@
 """Build an `Outage` from the hosts' facts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import cached_property
-from typing import TypeVar
 
 from kbpg.cluster.outage.state import Data, Member, Node, Outage, Service, Store, SyncState, WalPosition
 from kbpg.cluster.outage.verdict import decide
@@ -30,7 +27,6 @@ UNREACHABLE = "host is unreachable"
 _SENDER = "select coalesce(sender_host, '') from pg_stat_wal_receiver where status = 'streaming'"
 _STOPPED_STATES = ("exited", "created", "paused", "dead")
 
-T = TypeVar("T")
 DiskPositions = Mapping[str, object]
 """By host: the `WalPosition` in its data directory, or why there is none."""
 
@@ -116,7 +112,7 @@ class OutageReader:
             has_backups=context.inventory.backup is not None,
         )
 
-    def _on_nodes(self, fact: Fact[T]) -> dict[str, T]:
+    def _on_nodes[T](self, fact: Fact[T]) -> dict[str, T]:
         """Not every caller queries the `replication_role_facts`."""
         names = [name for name in self._context.db_names if self._facts.was_queried(fact, name)]
         found = {name: self._facts.get_or_none(fact, name) for name in names}

@@ -1,7 +1,5 @@
 """When a recovery command is refused. Each refusal has the verdict's advice as its hint. These functions are pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 

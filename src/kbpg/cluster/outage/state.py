@@ -1,7 +1,5 @@
 """What is known about a cluster that may have no primary."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from enum import Enum, auto

@@ -3,8 +3,6 @@
 These functions are pure. "No primary" in docs/emergencies.md follows the order of `decide`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum

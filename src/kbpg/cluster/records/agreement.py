@@ -1,7 +1,5 @@
 """Compare the hosts' copies of the record. Any host can write the newest one, so an inventory needs a second host."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The record of what was applied: inventories, and fingerprints of secrets. Every host has a copy."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json
@@ -211,7 +209,7 @@ def parse_record(text: str, host: str) -> AppliedRecord | None:
         revisions = [{**each, "settings": without_locations(each["settings"])} for each in revisions]
         record = AppliedRecord.model_validate({**fields, "revisions": revisions})
         record.model_dump_json()  # fails for text that is not Unicode
-    except (AttributeError, KeyError, TypeError, ValueError, RecursionError, lzma.LZMAError):
+    except AttributeError, KeyError, TypeError, ValueError, RecursionError, lzma.LZMAError:
         return None
     return record
 

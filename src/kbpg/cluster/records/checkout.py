@@ -1,7 +1,5 @@
 """What the inventory's directory shows about its past: the last revision seen there, and its git history."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket
@@ -88,5 +86,5 @@ class Checkout:
             return subprocess.run(
                 argv, stdin=subprocess.DEVNULL, capture_output=True, check=True, timeout=GIT_TIMEOUT
             ).stdout
-        except (OSError, subprocess.SubprocessError):
+        except OSError, subprocess.SubprocessError:
             return None

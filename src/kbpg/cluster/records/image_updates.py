@@ -1,7 +1,5 @@
 """Which images differ from `build.revision`. Only the hosts record this, so no inventory becomes outdated."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A session's use of the hosts' record: refuse outdated files, enforce `cluster.protect`, record what is applied."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
@@ -249,7 +247,7 @@ class Records:
         self._save()
         try:
             report = run()
-        except (Refused, InputError):
+        except Refused, InputError:
             withdraw()
             raise
         changed = any(each.place != CONTROLLER for each in report.outcomes_with_status(Status.CHANGED))

@@ -1,12 +1,13 @@
 """Compare the controller's files with the hosts' record: superseded secrets, reverted changes, protected parts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from itertools import pairwise
+
+lazy from cryptography import x509
+lazy from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from kbpg.cluster.records.applied import AppliedRecord, Revision
 from kbpg.cluster.records.checkout import Checkout
@@ -38,9 +39,6 @@ def secret_values(context: Context, credentials: Credentials) -> dict[str, str]:
 
 def _subjects_by_key(pem: bytes) -> dict[str, str]:
     """A CA is identified by its public key, because its certificate can be reissued."""
-    from cryptography import x509
-    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-
     try:
         return {
             each.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo).hex(): str(

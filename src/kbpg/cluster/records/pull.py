@@ -1,7 +1,5 @@
 """The files that `kbpg inventory pull` writes: the recorded ones, with this controller's paths and commands."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

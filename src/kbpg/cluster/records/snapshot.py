@@ -3,8 +3,6 @@
 Nothing here validates, so it also works on inventories of other kbpg versions.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Complete the stored certificates from the cluster's own CA, in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime

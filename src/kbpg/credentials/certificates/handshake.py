@@ -4,8 +4,6 @@ Python 3.13 and newer, and urllib3 on it, which Patroni uses to query other memb
 conform to RFC 5280 (`VERIFY_X509_STRICT`). PostgreSQL, libpq, HAProxy and PgBouncer do not.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Iterator

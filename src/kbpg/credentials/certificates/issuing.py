@@ -4,8 +4,6 @@
 it has the cheapest handshake (docs/adr/0018-certificate-authority.md).
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 

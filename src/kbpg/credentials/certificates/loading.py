@@ -1,7 +1,5 @@
 """Load an inventory's certificates, from the cluster's own CA or from `tls.certificates`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from datetime import datetime

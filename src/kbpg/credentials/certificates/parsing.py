@@ -1,14 +1,11 @@
 """Parse and inspect certificates and keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import pairwise
 from pathlib import Path
-from typing import TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -23,7 +20,6 @@ from kbpg.credentials.certificate_store import SubjectAltNames, read_file
 
 PrivateKey = EllipticCurvePrivateKey | RSAPrivateKey
 """The key types that all services can use; SCRAM channel binding defines no hash for others (RFC 5929, 4.1)."""
-Extension = TypeVar("Extension", bound=x509.ExtensionType)
 SERVER, CLIENT_USAGE = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 HOST_USAGES = (SERVER, CLIENT_USAGE)
 """A host's certificate is also the client certificate of its services when they connect to other hosts."""
@@ -83,7 +79,7 @@ def parse_private_key(text: Secret) -> PrivateKey:
         raise UnusablePemError(
             "the key is encrypted, and the services cannot prompt for a passphrase: use an unencrypted key"
         ) from None
-    except (ValueError, UnsupportedAlgorithm):  # their messages could quote the key
+    except ValueError, UnsupportedAlgorithm:  # their messages could quote the key
         raise UnusablePemError("could not read a private key: expected PEM format") from None
     if not isinstance(found, (EllipticCurvePrivateKey, RSAPrivateKey)):
         raise UnusablePemError("unsupported key type: use an elliptic curve (EC) or RSA key")
@@ -116,12 +112,14 @@ def certificate_for_key(found: list[x509.Certificate], key: PrivateKey) -> x509.
 def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(issuer)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         return False
     return True
 
 
-def _extension(certificate: x509.Certificate, kind: type[Extension]) -> Extension | None:
+def _extension[Extension: x509.ExtensionType](
+    certificate: x509.Certificate, kind: type[Extension]
+) -> Extension | None:
     return next((each.value for each in certificate.extensions if isinstance(each.value, kind)), None)
 
 

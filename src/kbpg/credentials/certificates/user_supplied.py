@@ -1,7 +1,5 @@
 """Read and validate the certificates in `tls.certificates`, which kbpg never writes or issues."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from datetime import UTC, datetime

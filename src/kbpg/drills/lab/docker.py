@@ -1,7 +1,5 @@
 """The lab's interface to the Docker command line: its hosts' containers and their network."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

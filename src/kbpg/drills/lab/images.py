@@ -1,7 +1,5 @@
 """The base images that a lab needs: three public images or their stand-ins."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

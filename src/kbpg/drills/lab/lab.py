@@ -1,7 +1,5 @@
 """Start, remove and inspect the lab: five disposable hosts, each a container with sshd and its own Docker daemon."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterable, Mapping
@@ -12,6 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
+lazy from cryptography.hazmat.primitives import serialization
+lazy from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from kbpg.common.errors import KbpgError, Refused, UsageError
 from kbpg.common.parallel import awaited_pool, parallel_map
@@ -67,9 +67,6 @@ STANDBY_INVENTORY = f"standby/{INVENTORY}"
 def ensure_ssh_key(directory: Path) -> str:
     """Create the lab's key pair if it is missing, and return the public key's line."""
     # Imported here: it takes 0.1 s, and `lab status` does not need it.
-    from cryptography.hazmat.primitives import serialization
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-
     private, public = directory / SSH_KEY_FILE, directory / f"{SSH_KEY_FILE}.pub"
     if not (private.exists() and public.exists()):
         key = Ed25519PrivateKey.generate()

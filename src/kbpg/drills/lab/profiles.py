@@ -1,7 +1,5 @@
 """The operating systems that lab hosts can have, and their images."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Add the hosts and the inventory of a second site to the lab."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ They have their own names, which a lab's inventory sets in `build.images`, and t
 build outside a lab refuses.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Stand-ins for `pgvector/pgvector`: PostgreSQL from conda-forge or Debian, extensions from Debian or PyPI."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import platform

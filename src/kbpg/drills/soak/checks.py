@@ -1,7 +1,5 @@
 """What the soak test verifies: rows, passwords, promises and the recovery window. Each check raises `KbpgError`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The soak test's clients: the mixed workload, with about 20 commits per second in all."""
 
-from __future__ import annotations
-
 from kbpg.common.errors import NotConverged
 from kbpg.common.wait import Poll
 from kbpg.drills.soak.ledger import Commit, commits_of

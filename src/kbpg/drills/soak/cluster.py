@@ -1,7 +1,5 @@
 """Queries of the cluster under test: its health, its rows, and whether it holds user data."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """Run kbpg's commands as subprocesses, as a user would. Each takes the host lock itself."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """The soak event that moves the data between the two file systems of each lab host."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 

@@ -1,7 +1,5 @@
 """The soak test's events. To add one, add a row to `CORE_EVENTS`, or to a capability's `DrillHooks`."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 

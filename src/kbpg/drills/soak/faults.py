@@ -3,8 +3,6 @@
 Each is recorded in drill.json before it begins, and has a guard process or a timer that ends it if kbpg is killed.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Soak events that apply a changed copy of the inventory, and then the inventory again."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

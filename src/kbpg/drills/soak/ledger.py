@@ -3,8 +3,6 @@
 All times are Unix times of the server's clock, which is the clock that recovery targets refer to.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass

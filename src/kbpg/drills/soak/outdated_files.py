@@ -1,7 +1,5 @@
 """The soak event in which a second checkout falls behind, and must be refused."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run a soak test: set up, run the events, verify restores, clean up."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The order of events: rounds that each hold every event, shuffled by the seed alone."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from random import Random

@@ -1,7 +1,5 @@
 """The state of a running soak test, and the type of the events that change it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from random import Random

@@ -1,7 +1,5 @@
 """The soak event that runs each workload of `kbpg drill workloads` once."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kbpg.common.errors import KbpgError

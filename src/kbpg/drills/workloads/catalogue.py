@@ -1,7 +1,5 @@
 """The workloads, their routes and their pace."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

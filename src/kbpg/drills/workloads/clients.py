@@ -1,7 +1,5 @@
 """One run of each workload. Each function raises if anything goes wrong."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable, Iterator

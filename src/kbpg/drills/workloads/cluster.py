@@ -1,7 +1,5 @@
 """What the workloads need from the cluster: disk space, connections, pgvector and a table."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """The workloads that run pg_dump and pg_restore on the controller."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

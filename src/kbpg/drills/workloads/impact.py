@@ -1,7 +1,5 @@
 """What the mixed workload's clients saw during an operation, and which of their errors kbpg announces."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass

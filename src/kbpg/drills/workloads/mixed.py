@@ -1,7 +1,5 @@
 """An application's traffic, which runs during the operations of the soak test and of the routine benchmark."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

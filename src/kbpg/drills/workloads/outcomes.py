@@ -1,7 +1,5 @@
 """The ways in which a run of a workload can end, and their counts."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """Detect role changes, new timelines and restarts of PostgreSQL, by polling Patroni."""
 
-from __future__ import annotations
-
 import http.client
 
 from kbpg.common.errors import HostError
@@ -56,5 +54,5 @@ class RoleWatch:
 
         try:
             return self._drill_cluster.links.call_on_host(name, read)
-        except (OSError, http.client.HTTPException, NotKnown, HostError):
+        except OSError, http.client.HTTPException, NotKnown, HostError:
             return None

@@ -1,7 +1,5 @@
 """How the workloads connect: as `kbpg uri` prints it, or straight to PostgreSQL for the control run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass

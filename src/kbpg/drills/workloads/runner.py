@@ -1,7 +1,5 @@
 """Run the workloads concurrently, and watch the nodes' roles meanwhile."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Small writers that commit throughout the drill, and whose acknowledged rows are verified."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -1,7 +1,5 @@
 """The names and SSH settings of the hosts that an inventory has had, so that kbpg can still reach a removed one."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path
@@ -18,7 +16,7 @@ def read_address_book(directory: Path) -> dict[str, Host]:
     try:
         entries = json.loads((directory / FILE_NAME).read_bytes())
         return {host.address: host for host in map(Host.model_validate, entries)}
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return {}
 
 

@@ -3,8 +3,6 @@
 The journal records `shown`, never the user's input.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import shlex

@@ -4,8 +4,6 @@ If sudo needs a password, the password is sent on its own, and the command's inp
 sudo-rs 0.2.5 and 0.2.6 discard any input that arrives together with the password.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

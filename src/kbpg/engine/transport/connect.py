@@ -1,7 +1,5 @@
 """Connect to all hosts of an inventory in parallel."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -19,6 +17,7 @@ from kbpg.engine.transport.settings import Recorder
 from kbpg.engine.transport.trust import Trust
 from kbpg.inventory.hosts import Ssh
 from kbpg.inventory.model import Inventory
+lazy from kbpg.engine.transport.ssh import connect
 
 if TYPE_CHECKING:
     from kbpg.engine.transport.ssh import SshHost
@@ -48,7 +47,7 @@ def _log_in_or_retry(log_in: Callable[[Ssh], SshHost], settings: Ssh, slow_login
     started = time.monotonic()
     try:
         return log_in(settings)
-    except (LoginTimeout, CommandTimeout):  # the latter while testing sudo
+    except LoginTimeout, CommandTimeout:  # the latter while testing sudo
         if slow_login_timeout <= settings.connect_timeout:
             raise
     host = log_in(dataclasses.replace(settings, connect_timeout=slow_login_timeout))
@@ -74,8 +73,6 @@ def connect_all(
     once, in the caller's thread, if a login takes longer than `SLOW_LOGIN_SECONDS`.
     """
     # Importing paramiko takes 0.1 s, so wait until the inventory is validated
-    from kbpg.engine.transport.ssh import connect
-
     trust = Trust.from_inventory(inventory)
 
     def try_connect(name: str, address: str, ask: YesNoPrompt | None) -> SshHost | HostError:

@@ -1,7 +1,5 @@
 """Open an authenticated SSH connection to one host, through jump hosts if necessary."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import importlib
@@ -148,7 +146,7 @@ class _Packetizer(Packetizer):
     def read_message(self) -> Any:
         try:
             message = super().read_message()
-        except (EOFError, OSError, paramiko.SSHException):  # each of these terminates paramiko's thread
+        except EOFError, OSError, paramiko.SSHException:  # each of these terminates paramiko's thread
             self.ended = True
             raise
         self.waiting_since = None

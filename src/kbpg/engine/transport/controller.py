@@ -1,7 +1,5 @@
 """The controller as a host: commands run locally, as the user who runs kbpg."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

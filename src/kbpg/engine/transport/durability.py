@@ -7,8 +7,6 @@ directory with `sync -d`. That is fdatasync(2), which omits a file's owner and m
 `dd conv=fsync`.
 """
 
-from __future__ import annotations
-
 import posixpath
 import shlex
 from collections.abc import Sequence

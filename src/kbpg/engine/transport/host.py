@@ -5,8 +5,6 @@ services (`open_tcp`). A `Writer` is the only way to change a host. Every comman
 reaches a shell unquoted, and secrets are passed only on standard input.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shlex

@@ -5,8 +5,6 @@ If the inventory pins a host's fingerprints, only those are accepted, and there 
 The file format is that of sshd(8), "SSH_KNOWN_HOSTS FILE FORMAT".
 """
 
-from __future__ import annotations
-
 import base64
 import fcntl
 import hashlib
@@ -91,7 +89,7 @@ class HostCertificate:
             kind = paramiko.Message(self.authority).get_text()
             authority = paramiko.PKey.from_type_string(kind, self.authority)
             return bool(authority.verify_ssh_sig(self.signed, signature))
-        except (paramiko.SSHException, UnknownKeyType, ValueError):
+        except paramiko.SSHException, UnknownKeyType, ValueError:
             return False
 
 
@@ -189,7 +187,7 @@ def strip_port(name: str) -> str:
 def _read_matching_entries(path: Path, names: Sequence[str]) -> Iterator[KnownHostsLine]:
     try:
         text = path.read_text(encoding="utf-8", errors="replace")
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return
     for number, line in enumerate(text.splitlines(), 1):
         fields = line.split()

@@ -1,7 +1,5 @@
 """SSH public key authentication, with keys from ssh-agent or from files."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import io

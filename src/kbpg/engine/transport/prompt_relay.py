@@ -1,18 +1,14 @@
 """Relay the prompts of parallel logins to the main thread, which alone receives Ctrl-C."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time
 from collections.abc import Callable, Collection
 from concurrent.futures import CancelledError, Future
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from kbpg.common.prompts import Prompter, YesNoPrompt
-
-T = TypeVar("T")
 
 _INTERRUPT_CHECK_INTERVAL = 0.2
 """Seconds between the calling thread's checks for Ctrl-C. A signal wakes a waiting thread, but not one that is about
@@ -54,7 +50,7 @@ class PromptRelay:
             )
         return lambda question: bool(self._relay_prompt(ask, question))
 
-    def _relay_prompt(self, ask: Callable[[str], T], question: str) -> T | None:
+    def _relay_prompt[T](self, ask: Callable[[str], T], question: str) -> T | None:
         """Queue a prompt and return its answer, or None if it was cancelled."""
         answer: Future[T] = Future()
         self._open.append(answer)

@@ -1,11 +1,9 @@
 """Host connections that are reopened after they are lost."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from kbpg.common.errors import HostError, Unreachable
 from kbpg.common.parallel import run_in_background
@@ -21,8 +19,6 @@ if TYPE_CHECKING:
 
 RECONNECT_INTERVAL = 0.5
 """Seconds between connection attempts while waiting for a host."""
-
-Result = TypeVar("Result")
 
 
 def connect_one(
@@ -73,7 +69,7 @@ class ReconnectingHosts(AbstractContextManager["ReconnectingHosts"]):
         """Return the hosts that are connected, as far as is known."""
         return dict(self._hosts)
 
-    def call_on_host(self, name: str, question: Callable[[Writer], Result]) -> Result:
+    def call_on_host[Result](self, name: str, question: Callable[[Writer], Result]) -> Result:
         """Return the result of `question` for the host. A `HostError` is raised, and the next call reconnects."""
         with self._mutex_for_host(name):
             host = self._hosts.get(name) or self._reconnect(name)
@@ -83,7 +79,9 @@ class ReconnectingHosts(AbstractContextManager["ReconnectingHosts"]):
             self.discard_connection(name)
             raise
 
-    def call_with_retries(self, name: str, seconds: float, question: Callable[[Writer], Result]) -> Result:
+    def call_with_retries[Result](
+        self, name: str, seconds: float, question: Callable[[Writer], Result]
+    ) -> Result:
         """Retry `question` for up to `seconds` until the host responds. Raises the last `HostError`."""
         return Poll(seconds, RECONNECT_INTERVAL).retry(lambda: self.call_on_host(name, question), HostError)
 

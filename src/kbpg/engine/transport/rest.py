@@ -1,7 +1,5 @@
 """A client for Patroni's REST API, over a TCP connection that the host opens."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket
@@ -199,7 +197,7 @@ def fetch_server_certificate(reader: Reader, port: int) -> str | None:
         return fetch_peer_certificate(stream, reader.trust.ssl_context_with_client_cert, reader.address)
     except ssl.SSLCertVerificationError:
         raise
-    except (ssl.SSLError, ConnectionResetError):
+    except ssl.SSLError, ConnectionResetError:
         return None
     finally:
         stream.close()

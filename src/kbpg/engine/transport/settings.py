@@ -1,7 +1,5 @@
 """Connection settings: the inventory's SSH settings merged with OpenSSH's, and the journal and lock interfaces."""
 
-from __future__ import annotations
-
 import getopt
 import os
 import shlex
@@ -399,7 +397,7 @@ def _jump_host_from_proxy_command(command: str) -> str | None:
     try:
         program, *words = shlex.split(command.removeprefix("exec "))
         found, rest = getopt.getopt(words, "qxaTW:p:l:")
-    except (ValueError, getopt.GetoptError):
+    except ValueError, getopt.GetoptError:
         return None
     options = dict(found)
     by_nc = "-W" not in options and rest[1:] in (["nc", "%h", "%p"], ["netcat", "%h", "%p"])

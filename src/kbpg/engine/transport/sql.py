@@ -1,7 +1,5 @@
 """Run SQL on a host: psycopg over a forwarded local port."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator, Mapping
@@ -9,6 +7,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
+
+lazy import psycopg
 
 from kbpg.common.errors import HostError
 from kbpg.common.parallel import call_later
@@ -20,9 +20,11 @@ from kbpg.on_host.own_sessions import (
     format_options,
 )
 
-if TYPE_CHECKING:  # importing psycopg takes 0.1 s, so functions import it only when they need it
-    import psycopg
+if TYPE_CHECKING:
     from psycopg.sql import SQL, Composed
+
+type Connection = psycopg.Connection[Any]
+"""For the fields of a dataclass, which would import psycopg to evaluate their annotations."""
 
 AUTHENTICATION_FAILED = "authentication failed"
 """Part of the error for a wrong password, from PostgreSQL ("password authentication failed for user", auth_failed in
@@ -100,7 +102,7 @@ def connect(
     unlogged: bool = False,
     catalog: bool = False,
     seconds: float = SESSION_DEADLINE,
-) -> Iterator[psycopg.Connection[Any]]:
+) -> Iterator[Connection]:
     """Open an autocommit connection to `login.port` on the host, as `login.user`.
 
     `pooled`: connect through PgBouncer, which accepts neither startup options nor named prepared statements.
@@ -109,8 +111,6 @@ def connect(
     tried. The connection is closed after `seconds`, whatever it is waiting for, so that a frozen server cannot block
     kbpg. Raises `psycopg.Error` or `HostError`.
     """
-    import psycopg
-
     settings = _startup_settings(login, pooled=pooled, unlogged=unlogged, catalog=catalog)
     with reader.forward_port(login.port, address=login.address) as port:
         try:
@@ -137,12 +137,8 @@ def _startup_settings(
     }
 
 
-def _log_in(
-    reader: Reader, login: Login, local: int, settings: Mapping[str, str], **more: Any
-) -> psycopg.Connection[Any]:
+def _log_in(reader: Reader, login: Login, local: int, settings: Mapping[str, str], **more: Any) -> Connection:
     """The server may be older than the inventory says, as before an upgrade."""
-    import psycopg
-
     attempt = partial(connect_via_local_port, reader, login, local, application_name="kbpg", **more)
     try:
         return attempt(options=format_options(settings) or None)
@@ -155,15 +151,13 @@ def _log_in(
 
 def connect_via_local_port(
     reader: Reader, login: Login, local: int, *, named: bool = True, **more: Any
-) -> psycopg.Connection[Any]:
+) -> Connection:
     """Connect to a local port that is forwarded to `login.port` on the host.
 
     If the service is expected to use TLS and does, its certificate must match the host's address. With `named` off,
     the certificate of any host in the cluster is accepted. `more` are libpq options; all others have their defaults,
     because kbpg removes libpq's variables from the environment. Raises `psycopg.Error`.
     """
-    import psycopg
-
     # Never send a cleartext password to an unverified server (libpq manual, 34.1.2; new in 16)
     not_in_clear = {"require_auth": "!password"} if psycopg.pq.version() >= 160000 else {}
     trust = reader.trust
@@ -209,8 +203,6 @@ def accepts_password(
     checks the password before any other property of a role, so the `ERRORS_AFTER_AUTHENTICATION` mean that it is
     correct. Raises `psycopg.Error`, `OSError` or `HostError` if the result is inconclusive.
     """
-    import psycopg
-
     try:
         with reader.forward_port(login.port, address=login.address) as port:
             settings = _startup_settings(login, pooled=pooled)
@@ -228,7 +220,7 @@ def accepts_password(
 
 
 @contextmanager
-def disconnect_after(connection: psycopg.Connection[Any], seconds: float) -> Iterator[None]:
+def disconnect_after(connection: Connection, seconds: float) -> Iterator[None]:
     """Shut down the connection's socket after `seconds`. A waiting caller gets `psycopg.OperationalError`."""
     stream = socket.socket(fileno=os.dup(connection.fileno()))
     timer = call_later(seconds, _shut_down_socket, stream)
@@ -239,7 +231,7 @@ def disconnect_after(connection: psycopg.Connection[Any], seconds: float) -> Ite
         stream.close()
 
 
-def disconnect(connection: psycopg.Connection[Any]) -> None:
+def disconnect(connection: Connection) -> None:
     """Shut down the connection's socket now, which wakes a thread that is waiting for a result."""
     with socket.socket(fileno=os.dup(connection.fileno())) as stream:
         _shut_down_socket(stream)
@@ -250,7 +242,7 @@ def _shut_down_socket(stream: socket.socket) -> None:
         stream.shutdown(socket.SHUT_RDWR)
 
 
-def fetch_rows(connection: psycopg.Connection[Any], query: str) -> list[tuple[Any, ...]]:
+def fetch_rows(connection: Connection, query: str) -> list[tuple[Any, ...]]:
     return cast(list[tuple[Any, ...]], connection.execute(query.encode()).fetchall())
 
 
@@ -263,8 +255,6 @@ def execute(
     them may set a password verifier. Raises `HostError` with the server's message, which names the object and
     contains no password.
     """
-    import psycopg
-
     try:
         with connect(reader, login, unlogged=True, seconds=seconds) as connection:
             for statement in statements:
@@ -276,7 +266,7 @@ def execute(
         raise HostError(reader.name, f"SQL statement failed: {short_error_message(error)}") from error
 
 
-def _redact_statement(statement: SQL | Composed, connection: psycopg.Connection[Any]) -> str:
+def _redact_statement(statement: SQL | Composed, connection: Connection) -> str:
     return mask_sql_passwords(statement.as_string(connection))
 
 
@@ -285,8 +275,6 @@ def is_timeout(error: Exception, seconds: float) -> bool:
 
     A connection that is lost late and without a message has met a deadline: kbpg's own, or a proxy's.
     """
-    import psycopg
-
     if isinstance(error, TimeoutError | psycopg.errors.ConnectionTimeout):
         return True
     has_message = getattr(error, "sqlstate", None) or "FATAL:" in str(error)

@@ -1,7 +1,5 @@
 """A host reached over SSH: one connection with many channels, safe for use by several threads."""
 
-from __future__ import annotations
-
 import copy
 import secrets
 import shlex

@@ -4,8 +4,6 @@ The format is that of ssh_config(5). The parser rejects anything that it does no
 condition could connect to the wrong machine.
 """
 
-from __future__ import annotations
-
 import functools
 import glob
 import os
@@ -379,7 +377,7 @@ def _shell_command_succeeds(command: str) -> bool:
         done = subprocess.run(
             [shell, "-c", command], stdin=subprocess.DEVNULL, capture_output=True, timeout=_EXEC_TIMEOUT
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False
     return done.returncode == 0
 

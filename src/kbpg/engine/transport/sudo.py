@@ -6,8 +6,6 @@ If sudo does not read it after all, the command must not receive it: PostgreSQL 
 shell that discards all lines up to a marker and then runs the command (`command.command_line_with_markers`).
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Sequence

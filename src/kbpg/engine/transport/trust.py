@@ -5,8 +5,6 @@ each. All traffic goes through SSH to the host itself (or its own sockets), so i
 even without TLS. A service that does use TLS must present a valid certificate.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ssl
 import threading
@@ -18,6 +16,8 @@ from typing import TYPE_CHECKING, Final, Literal
 from kbpg.common.local import STATE_DIRECTORY, EncodingError, replace_file
 from kbpg.credentials.certificate_store import LeafCertificate, certificate_file_name, normalize_pem
 from kbpg.inventory.types import CA, CLIENT
+lazy from kbpg.credentials.certificates.handshake import load_into_ssl_context
+lazy from kbpg.credentials.certificates.user_supplied import load_user_leaf
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
@@ -181,9 +181,6 @@ class Trust:
         return self._contexts[files]
 
     def _load_client_ssl_context(self, name: str) -> ssl.SSLContext:
-        from kbpg.credentials.certificates.handshake import load_into_ssl_context  # imports cryptography
-        from kbpg.credentials.certificates.user_supplied import load_user_leaf  # imports cryptography
-
         leaf = load_user_leaf(self.directory, name)
         if self.renewed_client and self.renewed_client.key == leaf.key:
             leaf = self.renewed_client

@@ -1,7 +1,5 @@
 """Forwarded TCP connections: a local listener, a socket wrapper for SSH channels, and TLS on top of them."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import socket
@@ -81,7 +79,7 @@ class PortForward:
     def _relay_connection(self, near: socket.socket) -> None:
         try:
             far = self._dial()
-        except (OSError, KbpgError):
+        except OSError, KbpgError:
             near.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RESET)
             self._close_sockets(near)
             return
@@ -215,7 +213,7 @@ class _TlsChannel:
     def recv(self, size: int) -> bytes:
         try:
             return bytes(self._run_tls_operation(lambda: self._tls.read(size)))
-        except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
+        except ssl.SSLZeroReturnError, ssl.SSLEOFError:
             return b""
 
     def send(self, data: bytes) -> int:

@@ -1,7 +1,5 @@
 """Acceptance checks of client access: connection strings, authentication, query cancellation and TLS."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 import ssl

@@ -1,9 +1,6 @@
 """Turn the errors and timeouts of a check's attempts into reasons for the user."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 import psycopg
 
@@ -14,15 +11,12 @@ from kbpg.engine.transport import sql
 ATTEMPT_TIMEOUT = 15.0
 """Seconds for one attempt. A working server responds in milliseconds, but a new login may wait out a 5 s timeout."""
 
-T = TypeVar("T")
-K = TypeVar("K")
-
 
 class AttemptFailed(Exception):
     """An attempt failed; the message is shown to the user."""
 
 
-def attempt_each(
+def attempt_each[K, T](
     keys: Iterable[K], work: Callable[[K], T], *, deadline: float = ATTEMPT_TIMEOUT
 ) -> tuple[dict[K, T], dict[K, str]]:
     """Run `work` for every key in parallel; return the results, and the reason for each failure.

@@ -1,7 +1,5 @@
 """Types for acceptance checks and their results. The checks themselves are listed in `run.ALL_CHECKS`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

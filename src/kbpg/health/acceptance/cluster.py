@@ -1,7 +1,5 @@
 """Acceptance checks of the cluster's services: PostgreSQL, Patroni, consensus, pgvector, HAProxy and PgBouncer."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Acceptance checks that use the test table: writes, replication, vector search and read-only endpoints."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

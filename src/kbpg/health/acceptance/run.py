@@ -1,7 +1,5 @@
 """Run the acceptance checks: take one snapshot of all hosts, then run every check in order."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,11 +1,9 @@
 """What acceptance checks examine: a snapshot of the cluster, the connected hosts and a temporary table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 from kbpg.cluster.assessment.problem import ProblemKind
 from kbpg.common.errors import HostError
@@ -28,8 +26,6 @@ from kbpg.services import pgbouncer
 from kbpg.services.consensus import consensus_store
 from kbpg.services.layout import HAPROXY
 from kbpg.services.pgbouncer import PoolerConfigFact
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -102,7 +98,7 @@ class AcceptanceSubject:
         found = (each for check in checks for each in check(self.snapshot) if each.host in (CLUSTER, *names))
         return [each.seen if each.host == CLUSTER else f"{each.host}: {each.seen}" for each in found]
 
-    def get_fact_on_hosts(self, fact: Fact[T], names: Iterable[str]) -> tuple[dict[str, T], list[str]]:
+    def get_fact_on_hosts[T](self, fact: Fact[T], names: Iterable[str]) -> tuple[dict[str, T], list[str]]:
         """Return the fact's values by host, and a problem for each host without one."""
         values: dict[str, T] = {}
         problems = []
@@ -114,7 +110,7 @@ class AcceptanceSubject:
                 values[name] = value
         return values, problems
 
-    def get_fact_or_error(self, fact: Fact[T], host: str) -> tuple[T | None, str]:
+    def get_fact_or_error[T](self, fact: Fact[T], host: str) -> tuple[T | None, str]:
         """Return the fact's value from the snapshot and "", or None and the reason why it is unknown."""
         lost = self.snapshot.unreachable.get(host)
         if lost:
@@ -138,12 +134,14 @@ class AcceptanceSubject:
             return self.context.make_login(own.superuser, "superuser_password", name, port)
         return self.context.make_login(own.app_user, "app_password", name, port)
 
-    def try_on_hosts(self, names: Sequence[str], work: Callable[[str], T]) -> tuple[dict[str, T], list[str]]:
+    def try_on_hosts[T](
+        self, names: Sequence[str], work: Callable[[str], T]
+    ) -> tuple[dict[str, T], list[str]]:
         """Run `work` for each host at once. Return the results by host, and a problem for each host without one."""
         found, reasons = attempt_each([name for name in names if name in self.hosts], work)
         return found, [f"{name}: {why}" for name, why in (self.unreachable_among(names) | reasons).items()]
 
-    def try_on_ports(
+    def try_on_ports[T](
         self, places: Sequence[Place], work: Callable[[Place], T]
     ) -> tuple[dict[Place, T], list[str]]:
         """Like `try_on_hosts`."""

@@ -1,7 +1,5 @@
 """The temporary table that `kbpg validate` writes to, in the application's schema."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Health checks of the certificates, and of kbpg's own CA."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
@@ -18,6 +16,7 @@ from kbpg.inventory.types import CA, CLIENT
 from kbpg.services.installed_certificates import installed_tls_fact
 from kbpg.steps.resources.client_certificates import merged_with_proxies
 from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE
+lazy from kbpg.credentials.certificates.parsing import UnusablePemError, is_issued_by, parse_certificates
 
 if TYPE_CHECKING:
     from cryptography import x509
@@ -138,8 +137,6 @@ def _ca_expiry(snapshot: Snapshot) -> datetime | None:
         return None
     found = list(_parse_pem_certificates(pki.ca))
     if len(found) > 1:
-        from kbpg.credentials.certificates.parsing import is_issued_by  # imports cryptography
-
         leaves = (pki.client, *pki.hosts.values())
         used = [each for leaf in leaves for each in _parse_pem_certificates(leaf.certificate)]
         found = [
@@ -154,11 +151,6 @@ def _parse_certificate_expiry(text: str) -> datetime | None:
 
 
 def _parse_pem_certificates(pem: bytes) -> Iterator[x509.Certificate]:
-    from kbpg.credentials.certificates.parsing import (
-        UnusablePemError,  # imports cryptography
-        parse_certificates,  # imports cryptography
-    )
-
     try:
         yield from parse_certificates(pem)
     except UnusablePemError:

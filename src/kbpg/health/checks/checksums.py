@@ -1,7 +1,5 @@
 """Health checks for damaged data pages. They have no automatic repair: the operator decides which copy to discard."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

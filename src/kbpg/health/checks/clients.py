@@ -1,7 +1,5 @@
 """Health checks for PgBouncer clients: leaked session state, and driver behavior that breaks with pooling."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

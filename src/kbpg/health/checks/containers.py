@@ -1,7 +1,5 @@
 """Health checks for containers and images, configuration drift, and interrupted operations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

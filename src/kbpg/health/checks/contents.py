@@ -1,7 +1,5 @@
 """Health checks for data that routine maintenance can lose or corrupt: unlogged tables and changed collations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

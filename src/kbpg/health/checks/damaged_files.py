@@ -1,7 +1,5 @@
 """The smallest remedy for a damaged file in the data directory."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Health checks for data directories: their owner, their integrity, and the cluster that they belong to."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The health check for disk space and inodes: which file system is filling up, with what, and how to free space."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

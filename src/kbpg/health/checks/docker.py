@@ -1,7 +1,5 @@
 """Health checks for the Docker daemon."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kbpg.engine.facts import FactTimeout, NotChecked

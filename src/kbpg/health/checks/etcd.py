@@ -1,7 +1,5 @@
 """Health checks for etcd, and for the log, migration or loss of any consensus store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """The health check for settings that impair a function of kbpg. overrides.py reports those of ALTER SYSTEM."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kbpg.engine.model import CLUSTER

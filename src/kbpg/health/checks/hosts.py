@@ -1,7 +1,5 @@
 """Health checks for hosts that are unreachable, slow or empty."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

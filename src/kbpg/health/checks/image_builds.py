@@ -1,7 +1,5 @@
 """Health checks for what the images were built from: their age, stand-in base images, and PgBouncer's package."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterable

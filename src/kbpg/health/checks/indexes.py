@@ -1,7 +1,5 @@
 """The health check for invalid indexes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kbpg.engine.model import CLUSTER

@@ -1,7 +1,5 @@
 """The notice about installed versions with known bugs: of pgvector, and of the capabilities' software."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Health checks for what the layout of the hosts implies, and for the virtual IP address."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Health checks for the db hosts' memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kbpg.common.units import MB

@@ -1,7 +1,5 @@
 """Health checks for network connectivity between the hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kbpg.engine.model import CLUSTER

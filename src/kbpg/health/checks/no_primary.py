@@ -1,7 +1,5 @@
 """The finding that there is no primary, with the verdict of `cluster/outage`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kbpg.cluster.assessment import rules

@@ -1,7 +1,5 @@
 """The health check for listeners that hold back the queue of NOTIFY."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 

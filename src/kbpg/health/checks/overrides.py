@@ -1,7 +1,5 @@
 """The health check for parameters set with ALTER SYSTEM, and the remedy that other checks share with it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

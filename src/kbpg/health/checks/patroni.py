@@ -1,7 +1,5 @@
 """Health checks for Patroni: availability, a single agreed primary, maintenance mode and PostgreSQL settings."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Why PgBouncer clients wait: which sessions occupy a pool, and whose they are."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace

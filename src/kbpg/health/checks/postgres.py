@@ -1,7 +1,5 @@
 """Health checks inside PostgreSQL: databases, roles, passwords, indexes and pgvector."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable, Mapping

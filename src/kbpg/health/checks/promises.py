@@ -1,7 +1,5 @@
 """One finding for each promise. It reports a failed probe whose cause no other finding has named."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Health checks for HAProxy and PgBouncer: availability, routing and client logins."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Health checks for Patroni's Raft cluster: quorum, membership, password and log."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Recognize from Patroni's log that a former primary is on its way to becoming a replica."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Find the cause of a node's failure in the PostgreSQL, Patroni and pysyncobj logs, and build remedies for it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass

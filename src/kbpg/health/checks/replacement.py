@@ -1,7 +1,5 @@
 """The only source of remedies that replace a node's data. See docs/health.md#remedies-that-delete-data."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kbpg.health.finding import Action, Repair

@@ -1,7 +1,5 @@
 """Health checks for replication: streaming, lag, synchronous standbys and replication slots."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Confirm why a replica cannot follow, without its log. Each check returns None if it disagrees or lacks a fact."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from kbpg.common.wal import format_lsn

@@ -1,7 +1,5 @@
 """Health checks for the permissions of files with secrets."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 

@@ -3,8 +3,6 @@
 They have no automatic repair: only the operator decides to terminate a session.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """Health checks for nodes that run but make no progress, from the reports of their own probes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kbpg.cluster.assessment import rules

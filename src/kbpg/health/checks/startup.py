@@ -1,7 +1,5 @@
 """Explain why PostgreSQL does not start, and which command removes the cause."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Mapping

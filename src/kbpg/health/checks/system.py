@@ -1,7 +1,5 @@
 """Health checks that repeat a host's preflight: clock, disks, ports, address and limits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace

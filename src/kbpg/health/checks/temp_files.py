@@ -1,7 +1,5 @@
 """The health check for sessions with large temporary files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kbpg.common.meter import format_bytes

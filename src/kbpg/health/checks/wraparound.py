@@ -1,7 +1,5 @@
 """Health checks for counters that run out: transaction IDs, multixact IDs and sequences."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

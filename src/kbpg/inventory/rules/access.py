@@ -1,7 +1,5 @@
 """Refuse access rules that cannot be enforced, or that would lock out replication or kbpg."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from ipaddress import IPv4Network
 from itertools import product

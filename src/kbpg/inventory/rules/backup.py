@@ -1,7 +1,5 @@
 """Rules for backup repositories, schedules and WAL archiving."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kbpg.common.units import DAY, HOUR

@@ -1,7 +1,5 @@
 """Rules for databases, and for their extensions, publications and slots."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kbpg.inventory.cdc import member_slot_name

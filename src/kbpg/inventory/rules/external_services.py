@@ -1,7 +1,5 @@
 """Rules for the connections to an external etcd cluster and to a syslog server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD

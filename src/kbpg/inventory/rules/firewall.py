@@ -1,7 +1,5 @@
 """Rules for the networks that the firewall admits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
 

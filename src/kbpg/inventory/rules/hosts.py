@@ -1,7 +1,5 @@
 """Rules for the number of hosts, and for their names, addresses and SSH targets."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kbpg.inventory.document import Loc, split_jump_host

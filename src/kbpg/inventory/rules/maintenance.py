@@ -1,7 +1,5 @@
 """The rules for `maintenance` that involve several keys, or both sites."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 

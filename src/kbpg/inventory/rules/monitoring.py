@@ -1,7 +1,5 @@
 """Rules for the section `monitoring`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kbpg.inventory.model import Inventory

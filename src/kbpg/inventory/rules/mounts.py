@@ -1,7 +1,5 @@
 """Rules for the host directories that are mounted in Patroni's container."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kbpg.inventory.document import Loc, paths_overlap

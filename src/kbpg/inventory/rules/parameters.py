@@ -1,7 +1,5 @@
 """Rules for PostgreSQL's parameters: the cluster's, and those of a role or database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from kbpg.inventory.document import Loc, format_value

@@ -1,7 +1,5 @@
 """No two services on a host may use the same port."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from itertools import combinations, product

@@ -4,8 +4,6 @@ The kernel kills a process that reaches its memory limit, which drops all its co
 many connections as the process accepts. Kernel socket buffers count towards the limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kbpg.common.units import MB

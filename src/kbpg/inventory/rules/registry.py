@@ -1,7 +1,5 @@
 """What all rules share: their declaration, and the check for duplicates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 from kbpg.inventory.document import Loc

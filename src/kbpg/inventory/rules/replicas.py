@@ -1,7 +1,5 @@
 """Rules for the hosts' roles and zones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kbpg.inventory.model import Inventory

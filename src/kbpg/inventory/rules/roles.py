@@ -1,7 +1,5 @@
 """Rules for roles, memberships and grants."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from kbpg.inventory.document import Loc, format_value

@@ -1,7 +1,5 @@
 """Run all rules on an inventory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from kbpg.inventory.document import Loc

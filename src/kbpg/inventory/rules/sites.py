@@ -1,7 +1,5 @@
 """What the inventories of two sites must have in common, and what each must not use."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from operator import attrgetter

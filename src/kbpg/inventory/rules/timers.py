@@ -1,7 +1,5 @@
 """Rules for the intervals and timeouts of Patroni and HAProxy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kbpg.inventory.model import Inventory

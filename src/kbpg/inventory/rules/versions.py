@@ -1,7 +1,5 @@
 """Rules for the versions of the components, and for their package sources."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kbpg.inventory.document import version_tuple

@@ -1,7 +1,5 @@
 """Which entries are shown."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from dataclasses import dataclass

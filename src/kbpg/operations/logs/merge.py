@@ -1,7 +1,5 @@
 """Merge several logs by time: a range, the last entries, or new entries as they arrive."""
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Iterator, Sequence

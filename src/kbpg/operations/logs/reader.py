@@ -1,7 +1,5 @@
 """Read the entries of one log. A failure is reported and ends only this log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 

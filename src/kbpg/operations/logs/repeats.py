@@ -1,7 +1,5 @@
 """Count what PostgreSQL logs again and again, as each replica does twice a second during a failover."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from datetime import datetime, timedelta

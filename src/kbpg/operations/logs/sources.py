@@ -1,7 +1,5 @@
 """Which containers have a log, and on which hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Fetch a part of one container's log from its host, in the background."""
 
-from __future__ import annotations
-
 import queue
 import time
 from collections.abc import Iterator

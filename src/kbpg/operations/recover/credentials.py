@@ -1,7 +1,5 @@
 """Write the passwords, keys and certificates that the hosts have into the credentials directory."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Write recovered files without ever replacing one, so that a second run only adds what the first could not."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What `kbpg recover` could not rebuild, and what the operator can do about it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass

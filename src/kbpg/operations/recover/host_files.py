@@ -1,7 +1,5 @@
 """Read files from whichever hosts have them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 
 from kbpg.engine.facts import Facts, FactStore

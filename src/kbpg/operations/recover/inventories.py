@@ -4,8 +4,6 @@ One site's inventory is in that directory, and two sites get a subdirectory each
 nothing here, so every key that names a file is pointed into `credentials/`, or else becomes null.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Copy the certificates, and the other files that the inventory names, back from the hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path

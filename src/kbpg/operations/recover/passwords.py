@@ -1,7 +1,5 @@
 """Rebuild the credentials file. A value that the hosts cannot supply is left out, and never generated."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

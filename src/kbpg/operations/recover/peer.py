@@ -3,8 +3,6 @@
 It has the right hosts and ports, so this site's configuration stays as it is. All other settings are copied.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

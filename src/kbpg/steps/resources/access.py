@@ -1,7 +1,5 @@
 """What access rules need from the hosts, and the check that the nodes have them."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Whom the inventory admits that the hosts do not, and whom a run would admit only on its way there."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

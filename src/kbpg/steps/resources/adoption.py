@@ -1,11 +1,9 @@
 """Adopt a running cluster that kbpg did not create: verify that it matches the inventory, then take it over."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from kbpg.cluster.patroni_change import await_config_refresh, patch_dynamic_config
 from kbpg.common.errors import NotConverged, Refused
@@ -56,8 +54,6 @@ _HBA_RULES_QUERY = (
     "select type, database, user_name, address, netmask, auth_method from pg_catalog.pg_hba_file_rules"
     " where error is null order by line_number"
 )
-
-T = TypeVar("T")
 
 
 class AdoptionCheck:
@@ -110,7 +106,7 @@ class AdoptionCheck:
             return [f"could not find its primary: {reason.reason}"]
         return [*self._check_host(host, leader), *self._check_cluster(leader)]
 
-    def _get_fact_or_reason(self, fact: Fact[T], host: str) -> tuple[T | None, str]:
+    def _get_fact_or_reason[T](self, fact: Fact[T], host: str) -> tuple[T | None, str]:
         """Return the fact's value, or the reason why it is unknown; neither if it was not gathered."""
         try:
             return self.facts.get(fact, host), ""

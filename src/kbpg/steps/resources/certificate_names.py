@@ -5,8 +5,6 @@ In between, HAProxy accepts any certificate from the cluster's CA, as PgBouncer 
 (`TlsState.pgbouncer_server_sslmode`).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 

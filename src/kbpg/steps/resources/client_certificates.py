@@ -1,7 +1,5 @@
 """Each proxy's lists of trusted and of revoked client certificates."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

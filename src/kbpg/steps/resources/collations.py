@@ -4,12 +4,12 @@ An index is valid only for the version of the collation that built it. That vers
 ICU, so a new image can change it. C, POSIX and C.UTF-8 have no version.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
+
+lazy from psycopg.sql import SQL, Literal
 
 from kbpg.cluster.catalog import query_all_databases
 from kbpg.common.errors import Refused
@@ -85,8 +85,6 @@ def parse_collations(rows: Iterable[tuple[Any, ...]]) -> list[Collation]:
 
 def image_versions_sql(collations: Sequence[Collation]) -> str:
     """Return the SQL that prints the versions of these collations as a JSON array, with null for a missing locale."""
-    from psycopg.sql import SQL, Literal
-
     locales = json.dumps([("icu" if each.icu else "libc", each.locale) for each in collations])
     return SQL(_IMAGE_VERSIONS_SQL).format(Literal(locales)).as_string()
 

@@ -1,7 +1,5 @@
 """Remove the scripts that kbpg 0.1 to 0.4 installed next to Patroni's configuration, in place of node.zip."""
 
-from __future__ import annotations
-
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import ABSENT, Change, Resource, Runtime, Want
 from kbpg.services.docker import DB_CONTAINERS

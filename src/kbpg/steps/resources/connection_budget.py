@@ -1,7 +1,5 @@
 """The limit on direct clients, which keeps connections free for PgBouncer, Patroni and the administrator."""
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass

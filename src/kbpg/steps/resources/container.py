@@ -1,7 +1,5 @@
 """Containers: the desired specification, compared option by option with the output of `docker inspect`."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

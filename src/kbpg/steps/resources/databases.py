@@ -1,11 +1,11 @@
 """Databases, schemas, extensions and built-in roles, and the base class of all resources inside PostgreSQL."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import Any, Self
+
+lazy from psycopg.sql import SQL, Composed, Identifier, Literal
 
 from kbpg.common.errors import HostError, NotConverged, Refused
 from kbpg.common.secret import Secret
@@ -23,16 +23,9 @@ from kbpg.services.patroni import NodeFact, NodeStatus, primary_from_facts
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.steps.resources.locales import is_same_locale, locale_clause
 
-if TYPE_CHECKING:
-    from psycopg.sql import SQL, Composed
-
-
 # Cluster-wide objects are queried on every db host, and the primary's answer is used; changes go to the primary.
 # Passwords are compared by recomputing the stored SCRAM verifier, and set as verifiers, so that no plaintext
 # reaches the server, its log or `pg_stat_statements`.
-
-
-T = TypeVar("T")
 
 
 def _is_primary(node: NodeStatus) -> bool:
@@ -71,7 +64,7 @@ class PrimaryResource(Resource):
         """Return the name of the primary. Raises `NotKnown`."""
         return self._future_primary or primary_from_facts(facts, self._node, self._hosts)
 
-    def on_primary(self, facts: Facts, fact: Fact[T]) -> T:
+    def on_primary[T](self, facts: Facts, fact: Fact[T]) -> T:
         return facts.get(fact, self.find_primary(facts))
 
     def query_primary(self, runtime: Runtime, fact: RowsFact) -> Sequence[tuple[Any, ...]]:
@@ -87,8 +80,6 @@ class PrimaryResource(Resource):
 
     def execute(self, runtime: Runtime, *statements: SQL | Composed, login: Login | None = None) -> None:
         """Run statements on the primary, by default in the resource's database. Raises `HostError`."""
-        from psycopg.sql import SQL
-
         if self.is_on_standby_site(runtime.facts):
             raise HostError(
                 self.find_primary(runtime.facts),
@@ -132,8 +123,6 @@ class Role(PrimaryResource):
         return {**shown, "password": "matches" if same else "differs"}
 
     def fix(self, runtime: Runtime, change: Change) -> None:
-        from psycopg.sql import SQL, Identifier, Literal
-
         verb = SQL("CREATE") if change.have is ABSENT else SQL("ALTER")
         options = ["LOGIN"]
         options += [name.upper() if on else f"NO{name.upper()}" for name, on in self._attributes.items()]
@@ -202,8 +191,6 @@ class Database(PrimaryResource):
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Create the database, or fix its owner and CONNECT privileges. Raises `NotConverged`."""
-        from psycopg.sql import SQL, Identifier
-
         name, owner = Identifier(self._name), Identifier(self._owner)
         if change.have is ABSENT:
             create = SQL("CREATE DATABASE {} OWNER {} ENCODING 'UTF8' {} TEMPLATE template0")
@@ -231,8 +218,6 @@ class Database(PrimaryResource):
         The application database used to belong to the superuser, or to a role that someone set by hand. Such a role
         keeps the privileges to create schemas, and tables in public.
         """
-        from psycopg.sql import SQL, Identifier
-
         name = Identifier(self._name)
         self.execute(runtime, SQL("ALTER DATABASE {} OWNER TO {}").format(name, Identifier(self._owner)))
         cluster = self._context.inventory.cluster
@@ -268,8 +253,6 @@ class Schema(PrimaryResource):
         return {"owner": found[self._name]} if self._name in found else ABSENT
 
     def fix(self, runtime: Runtime, change: Change) -> None:
-        from psycopg.sql import SQL, Identifier
-
         verb = "CREATE SCHEMA {} AUTHORIZATION {}" if change.have is ABSENT else "ALTER SCHEMA {} OWNER TO {}"
         self.execute(runtime, SQL(verb).format(Identifier(self._name), Identifier(self._owner)))
 
@@ -326,8 +309,6 @@ class Extension(PrimaryResource):
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Create the extension in schema public, or update it. The server reports one that is not available."""
-        from psycopg.sql import SQL, Identifier, Literal
-
         name = Identifier(self._name)
         version = Literal(self._version)
         if change.have is not ABSENT:
@@ -391,8 +372,6 @@ class PublicPrivileges(PrimaryResource):
         }
 
     def fix(self, runtime: Runtime, change: Change) -> None:
-        from psycopg.sql import SQL, Identifier
-
         statements: list[SQL | Composed] = []
         if not change.affects_only(
             "PUBLIC may create temporary tables"

@@ -1,7 +1,5 @@
 """Repair an object on the primary before the stages that cannot succeed without it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kbpg.engine.context import Context

@@ -1,7 +1,5 @@
 """The members of etcd, and its users. See docs/adr/0033-etcd.md."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace

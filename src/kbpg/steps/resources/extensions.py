@@ -1,7 +1,5 @@
 """Refuse changes that would leave an installed extension without its files, or PostgreSQL without a library."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What an external etcd must satisfy before Patroni may use it. kbpg cannot repair any of it."""
 
-from __future__ import annotations
-
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Requirement

@@ -1,7 +1,5 @@
 """Files and directories: content, owner and mode. Secret files are compared by a keyed hash and never shown."""
 
-from __future__ import annotations
-
 import difflib
 import hmac
 import shlex

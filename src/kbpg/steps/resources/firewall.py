@@ -1,7 +1,5 @@
 """Firewall rules: kbpg's own nftables table matches the inventory, or does not exist."""
 
-from __future__ import annotations
-
 import difflib
 import hashlib
 import json
@@ -327,7 +325,7 @@ def _format_match(body: Mapping[str, Any]) -> str:
             return (
                 f"{protocol} saddr {', '.join(map(format_network, merge_networks(_parse_networks(right))))}"
             )
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         pass  # a form that kbpg does not write
     return _to_json({"match": body})
 

@@ -4,8 +4,6 @@ The rule is the same for every store: the running primary or, without one, the n
 `on_host/node/first_primary.py` keeps all other nodes from taking the leader lock. See docs/adr/0034-first-primary.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 

@@ -1,9 +1,9 @@
 """Privileges of roles: on databases, on current and future objects in schemas, and on what other roles create."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from psycopg.sql import SQL, Composed, Identifier
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
@@ -11,10 +11,6 @@ from kbpg.engine.model import Change, Runtime, Want
 from kbpg.inventory.model import Inventory, OwnDatabase
 from kbpg.services.sql_facts import RowsFact
 from kbpg.steps.resources.databases import PrimaryResource, schemas_fact
-
-if TYPE_CHECKING:
-    from psycopg.sql import SQL, Composed
-
 
 _DATABASE_GRANTS_QUERY = """
 select d.datname, r.rolname, a.privilege_type
@@ -225,8 +221,6 @@ class DatabaseGrant(PrimaryResource):
         return self._dependent_grants(self.on_primary(facts, self.given)).describe()
 
     def fix(self, runtime: Runtime, change: Change) -> None:
-        from psycopg.sql import SQL, Identifier
-
         given = [row for row in self.query_primary(runtime, self.given) if row[2] == self._database]
         passed = self._dependent_grants(given)
         have = passed.without_retained("database", self._current_privileges(runtime.facts))
@@ -313,8 +307,6 @@ class SchemaGrant(PrimaryResource):
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Grant missing privileges and revoke excess ones. Correct privileges are never revoked, even briefly."""
-        from psycopg.sql import SQL, Identifier
-
         rows = self.on_primary(runtime.facts, self._fact)
         schema, role = Identifier(self._schema), Identifier(self._role)
         given = [row for row in self.query_primary(runtime, self.given) if row[1] == self._schema]
@@ -354,8 +346,6 @@ class SchemaGrant(PrimaryResource):
         self, runtime: Runtime, kind: str, kept: Mapping[str, set[str]]
     ) -> list[Composed]:
         """For privileges that the role keeps on some objects, return a REVOKE for each other object in the schema."""
-        from psycopg.sql import Identifier
-
         if not kept:
             return []
         return [
@@ -451,8 +441,6 @@ class OwnerAccess(PrimaryResource):
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Grant the missing default privileges, and privileges on the existing objects of the same creators."""
-        from psycopg.sql import SQL, Identifier
-
         statements: list[SQL | Composed] = []
         owner = Identifier(self._owner)
         made = self.query_primary(runtime, self.made)
@@ -476,8 +464,6 @@ class OwnerAccess(PrimaryResource):
 
 def _on_clause(kind: str, schema: str, name: str) -> Composed:
     """Return `ON TABLE schema.name`, or the equivalent for another kind."""
-    from psycopg.sql import SQL, Identifier
-
     return SQL("ON {} {}").format(SQL(GRANT_KEYWORDS[kind]), Identifier(*filter(None, (schema, name))))
 
 
@@ -495,8 +481,6 @@ def _grant_and_revoke_statements(
     `partly`: held privileges may cover only some objects, so they are granted again. `cascade`: roles that got a
     privilege from this role lose it too.
     """
-    from psycopg.sql import SQL
-
     have = set(held)
     more = [right for right in desired if partly or right not in have]
     less = [right for right in sorted(have) if right not in desired]
@@ -517,8 +501,6 @@ def _revoke_as_grantor_statements(
     (ExecuteGrantStmt in PostgreSQL's aclchk.c). So each grantor revokes its own grants, object by object: REVOKE
     fails on an object on which the grantor has no privilege.
     """
-    from psycopg.sql import SQL, Identifier
-
     too_much: dict[tuple[str, str, str, str], list[str]] = {}
     for kind, schema, name, grantee, right, grantor in given:
         too_many = right in ALL_PRIVILEGES[kind] and right not in desired[kind]
@@ -535,7 +517,5 @@ def _revoke_as_grantor_statements(
 
 
 def _build_privilege_statement(verb: str, rights: Sequence[str], target: Composed, role: Any) -> Composed:
-    from psycopg.sql import SQL
-
     words: list[SQL | Composed] = [SQL(verb), SQL(", ").join(SQL(right) for right in rights)]
     return SQL(" ").join([*words, target, SQL("TO" if verb == "GRANT" else "FROM"), role])

@@ -5,8 +5,6 @@ belongs to this cluster, even if kbpg is killed in between. The identifier is ad
 Data without a matching record is foreign, and step 01 stops.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

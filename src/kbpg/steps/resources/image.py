@@ -5,8 +5,6 @@ on any host is as good as a new build, and changing the build host does not rest
 previous image for `kbpg images rollback`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Build an image with Docker's classic builder, and read what the build has reported."""
 
-from __future__ import annotations
-
 import io
 import re
 import secrets

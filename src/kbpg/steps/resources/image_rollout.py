@@ -1,7 +1,5 @@
 """Check that a new Patroni image suits the cluster's data and settings, before the first node gets it."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -5,8 +5,6 @@ It is incompatible with Swarm. daemon.json belongs to the host's administrator, 
 file records the original value, and `revert_live_restore` restores it.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from dataclasses import dataclass, field, replace
@@ -213,7 +211,7 @@ def revert_live_restore(runtime: Runtime, note: str) -> bool:
         before = json.loads(noted.text)
         off = update_setting(found.content or b"", SETTING_NAME, False)
         restored = update_setting(found.content or b"", SETTING_NAME, before[SETTING_NAME])
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return False  # An invalid file is left for the administrator to fix
     if before[SETTING_NAME] is not True:
         _write_daemon_json(runtime, found, off)

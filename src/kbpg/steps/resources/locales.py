@@ -1,11 +1,11 @@
 """Database locales: the CREATE DATABASE clause, and a check that the image has them."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+lazy from psycopg.sql import SQL, Literal
 
 from kbpg.common.errors import NotConverged
 from kbpg.engine.facts import Facts, NotKnown, ShellFact
@@ -25,8 +25,6 @@ MAX_LOCALES_SHOWN = 12
 
 def locale_clause(locale: str) -> Composed:
     """Return the CREATE DATABASE clause for a libc or ICU locale."""
-    from psycopg.sql import SQL, Literal
-
     if locale.startswith(ICU_PREFIX):
         provider = SQL("LOCALE_PROVIDER icu ICU_LOCALE {} LOCALE 'C.UTF-8'")
         return provider.format(Literal(locale.removeprefix(ICU_PREFIX)))

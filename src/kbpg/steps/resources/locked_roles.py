@@ -3,7 +3,7 @@
 New hosts do not know which roles had a rule: those of a new standby site, of a clone, or after disaster recovery.
 """
 
-from __future__ import annotations
+lazy from psycopg.sql import SQL, Identifier
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
@@ -52,8 +52,6 @@ class RuleMarkers(_MarkedRoles):
         return {name: not marked for name, marked in self._differences(facts).items()}
 
     def fix(self, runtime: Runtime, change: Change) -> None:
-        from psycopg.sql import SQL, Identifier
-
         mark, unmark = SQL(f"ALTER ROLE {{}} SET {MARKER} = 'on'"), SQL(f"ALTER ROLE {{}} RESET {MARKER}")
         differences = self._differences(runtime.facts).items()
         self.execute(
@@ -96,8 +94,6 @@ class LockedRoles(_MarkedRoles):
         ]
 
     def fix(self, runtime: Runtime, change: Change) -> None:
-        from psycopg.sql import SQL, Identifier
-
         self.execute(
             runtime,
             *(

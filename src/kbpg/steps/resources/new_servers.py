@@ -1,7 +1,5 @@
 """Adding db hosts: HAProxy must know them before step 02 can switch over to one, and step 03 comes later."""
 
-from __future__ import annotations
-
 import re
 
 from kbpg.engine.facts import Facts

@@ -1,7 +1,5 @@
 """The owner of the files that services write: the WAL spool, copies, consensus data, backups and metrics."""
 
-from __future__ import annotations
-
 import shlex
 from contextlib import suppress
 from dataclasses import dataclass

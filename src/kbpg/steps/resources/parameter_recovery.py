@@ -1,7 +1,5 @@
 """The ways back from parameters with which PostgreSQL does not start: a rollback, or a corrected inventory."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any

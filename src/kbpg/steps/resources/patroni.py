@@ -1,7 +1,5 @@
 """Patroni's dynamic configuration, pending restarts, and the cluster states that must be resolved before a run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """PostgreSQL checks pg_hba.conf at login, but PgBouncer reuses a server connection for up to an hour."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

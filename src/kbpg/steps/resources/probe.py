@@ -1,7 +1,5 @@
 """A resource that changes nothing and waits for a condition to become true within a timeout."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from kbpg.cluster.node_progress import ContainerProgress, NodeProgress

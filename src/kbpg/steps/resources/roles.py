@@ -1,11 +1,12 @@
 """Roles: attributes, passwords, settings and memberships, and the privileges of kbpg's own roles."""
 
-from __future__ import annotations
-
 import hashlib
 import re
+import typing
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any
+
+lazy from psycopg.sql import SQL, Composed, Identifier, Literal
 
 from kbpg.cluster.pooler_reconnect import reconnect_servers
 from kbpg.common.errors import HostError, NotConverged
@@ -24,10 +25,6 @@ from kbpg.services.sql_facts import RolesFact, RowsFact, explain_statement_stati
 from kbpg.services.templates import render
 from kbpg.steps.resources.databases import PrimaryResource
 from kbpg.steps.resources.identity import initialization_facts, is_cluster_initialized
-
-if TYPE_CHECKING:
-    from psycopg.sql import SQL, Composed
-
 
 # --- PgBouncer's auth_query function ---
 
@@ -72,8 +69,6 @@ class AuthQuery(PrimaryResource):
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Recreate the schema and the function in one transaction."""
-        from psycopg.sql import SQL
-
         text = render("sql/pgbouncer_auth.sql.j2", inventory=self._context.inventory)
         self.execute(runtime, SQL(f"BEGIN; {text}; COMMIT"))
 
@@ -148,8 +143,6 @@ class NoPasswordsInStatStatements(Resource):
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Reset the statistics of these statements only. Raises `HostError`."""
-        from psycopg.sql import SQL, Identifier, Literal
-
         database, schema, _ = max(self._count_by_database(runtime.facts), key=lambda found: found[2])
         forget = SQL(
             "SELECT {0}.pg_stat_statements_reset(userid, dbid, queryid)"
@@ -192,8 +185,6 @@ class RewindPrivileges(PrimaryResource):
         return {"pg_rewind functions granted": sum(1 for allowed in row if allowed)}
 
     def fix(self, runtime: Runtime, change: Change) -> None:
-        from psycopg.sql import SQL, Identifier
-
         grant = "GRANT EXECUTE ON FUNCTION {} TO {{}}"
         role = Identifier(self._role)
         self.execute(runtime, *(SQL(grant.format(function)).format(role) for function in REWIND_FUNCTIONS))
@@ -254,7 +245,11 @@ class SessionDefaults(PrimaryResource):
     """
 
     def __init__(
-        self, context: Context, kind: Literal["ROLE", "DATABASE"], name: str, settings: Mapping[str, Setting]
+        self,
+        context: Context,
+        kind: typing.Literal["ROLE", "DATABASE"],
+        name: str,
+        settings: Mapping[str, Setting],
     ) -> None:
         super().__init__(context)
         self.id = f"settings:{'database ' if kind == 'DATABASE' else ''}{name}"
@@ -288,8 +283,6 @@ class SessionDefaults(PrimaryResource):
         )
 
     def fix(self, runtime: Runtime, change: Change) -> None:
-        from psycopg.sql import SQL, Identifier, Literal
-
         names = change.changed_keys()
         statements: list[SQL | Composed] = []
         if any(name.startswith(_PGVECTOR_PREFIXES) for name in names):
@@ -426,8 +419,6 @@ class ManagedRole(PrimaryResource):
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Create or alter the role. Raises `NotConverged` rather than replace a password that kbpg does not know."""
-        from psycopg.sql import SQL, Identifier, Literal
-
         if change.found("password") == NOT_IN_CREDENTIALS_FILE:
             raise NotConverged(_unknown_password_message(self.name), hint=_unknown_password_hint(self.name))
         limit = self._role.connection_limit
@@ -469,8 +460,6 @@ class RoleBeforeMemberships(PrimaryResource):
         return {} if self._role.login else {"login": bool(found["login"])}
 
     def fix(self, runtime: Runtime, change: Change) -> None:
-        from psycopg.sql import SQL, Identifier
-
         verb = SQL("CREATE" if change.have is ABSENT else "ALTER")
         self.execute(runtime, SQL("{} ROLE {} NOLOGIN").format(verb, Identifier(self._role.name)))
 
@@ -493,8 +482,6 @@ class NoMetricsRole(PrimaryResource):
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Drop the role and its database privileges. Its sessions continue until the exporters are removed."""
-        from psycopg.sql import SQL, Identifier
-
         name = Identifier(METRICS_ROLE)
         self.execute(runtime, SQL("DROP OWNED BY {}").format(name), SQL("DROP ROLE {}").format(name))
 
@@ -598,8 +585,6 @@ class Membership(PrimaryResource):
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Grant missing memberships, and revoke excess ones whoever granted them."""
-        from psycopg.sql import SQL, Identifier
-
         have = self._current_groups(runtime.facts)
         role = Identifier(self._name)
         given = self.query_primary(runtime, self.given)
@@ -655,8 +640,6 @@ class SuperuserAccess(PrimaryResource):
 
         The statement is not logged. It also works on data that was restored while an upgrade had made it read-only.
         """
-        from psycopg.sql import SQL, Identifier, Literal
-
         settings = {**NO_LOGGING_SETTINGS, "default_transaction_read_only": "off"}
         preamble = "".join(f"SET {name} = '{value}';\n" for name, value in settings.items())
         statement = SQL("ALTER ROLE {} WITH LOGIN PASSWORD {} VALID UNTIL 'infinity'").format(

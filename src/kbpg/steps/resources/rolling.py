@@ -1,7 +1,5 @@
 """Rolling changes: the order in which hosts are changed, and the checks before and after each."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Pools that get smaller: `plan` warns of them, and they shrink before step 02 lowers `max_connections`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Distribution packages (Docker, a time service, nftables) and kernel settings."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

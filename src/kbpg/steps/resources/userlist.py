@@ -8,8 +8,6 @@ from the file (`dynamic_passwd`, loader.c and objects.c), and treats a removed o
 role that PostgreSQL rejects gets a verifier that no password matches.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

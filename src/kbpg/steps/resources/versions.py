@@ -5,12 +5,12 @@ timestamp, but PostgreSQL shows which transaction created its current files. So 
 of each version, in a setting of the database `postgres` that only kbpg reads.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
+
+lazy from psycopg.sql import SQL, Identifier, Literal
 
 from kbpg.common.errors import HostError
 from kbpg.engine.context import Context
@@ -88,8 +88,6 @@ class RecordedVersions(PrimaryResource):
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Append the running versions to the history. Raises `HostError`."""
-        from psycopg.sql import SQL, Identifier, Literal
-
         found = parse_versions(self.query_primary(runtime, self._fact))
         text = " ".join([found.cluster, *(each.serialize() for each in (*found.noted, found.now))])
         name = SQL(".").join(map(Identifier, HISTORY_SETTING.split(".")))
@@ -122,7 +120,7 @@ class VersionsRecordedBeforeUpdate(RecordedVersions):
         """Ignore a failed write, for example on a full disk: it must not prevent repairing the nodes."""
         try:
             super().fix(runtime, change)
-        except (HostError, NotKnown):
+        except HostError, NotKnown:
             self._given_up = True
 
 

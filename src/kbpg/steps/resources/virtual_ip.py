@@ -1,7 +1,5 @@
 """The requirement that no other machine uses `cluster.virtual_ip` before the proxies first take it."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Read a node's WAL position from its data directory, whether or not PostgreSQL is running."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Tables with far more dead rows than autovacuum should leave, and the cause."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tables and B-tree indexes that are mostly free space. Dead rows are the subject of `autovacuum.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Choose few and narrow indexes that make a workload clearly cheaper."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Indexes that a failed command has left invalid."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kbpg.capabilities.advice.health.model import Database, Item

@@ -4,8 +4,6 @@ pg_stat_statements counts their time and pages as those of the statement that ca
 deferred to the commit has an entry of its own.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

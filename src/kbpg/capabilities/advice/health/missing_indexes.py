@@ -1,7 +1,5 @@
 """Missing indexes: which scans are worth one, and how a proposal is reported."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

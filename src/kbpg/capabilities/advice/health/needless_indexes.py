@@ -1,7 +1,5 @@
 """Duplicate, unused and redundant indexes. They are chosen together, so that no item drops what another relies on."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Reach the cluster's nodes for a survey."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial

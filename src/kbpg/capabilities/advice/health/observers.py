@@ -1,7 +1,5 @@
 """The nodes that might use an index, beyond those of a survey: delayed replicas, and the other site."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The recall of one vector index, and the smallest ef_search or number of probes that reaches a target."""
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Count the statements that could not be checked, by reason."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The sources of advice, in the order of the report."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from kbpg.capabilities.advice.health.autovacuum import find_vacuum_backlogs

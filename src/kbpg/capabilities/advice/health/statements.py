@@ -1,7 +1,5 @@
 """Read the workload from pg_stat_statements, and from the query history, which outlasts a failover."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Decide which indexes no node has used for long enough."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Vector indexes that do not fit into memory. A search reads hundreds of their pages at random."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from kbpg.capabilities.advice.health.model import Database, Item

@@ -1,7 +1,5 @@
 """Vector searches that compare every row, and what would let them use an index."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

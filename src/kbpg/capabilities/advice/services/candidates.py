@@ -3,8 +3,6 @@
 No SQL is parsed: `EXPLAIN (VERBOSE)` prints conditions in one canonical form, with each column as `alias.column`.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Iterator

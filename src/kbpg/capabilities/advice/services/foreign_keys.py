@@ -1,7 +1,5 @@
 """Foreign keys, and which of them a change of rows triggers. Names are qualified and quoted."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass

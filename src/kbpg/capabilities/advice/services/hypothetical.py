@@ -1,7 +1,5 @@
 """Plan a statement as if indexes existed. This uses hypopg's library, but does not create the extension."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """When a node last scanned each index, and for how long it could have noticed a scan. Times are seconds ago."""
 
-from __future__ import annotations
-
 import math
 import shlex
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The valid indexes of a database, as the catalog describes them. Names are qualified and quoted."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 from typing import Any

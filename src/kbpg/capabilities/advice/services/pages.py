@@ -1,7 +1,5 @@
 """Read single pages of a relation. This uses pageinspect's library, but does not create the extension."""
 
-from __future__ import annotations
-
 from psycopg.sql import SQL
 
 from kbpg.capabilities.advice.services.scratch import ScratchTransaction

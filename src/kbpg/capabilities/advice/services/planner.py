@@ -1,7 +1,5 @@
 """Plan a statement as its role, without running it. See docs/adr/0044-checked-advice.md."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

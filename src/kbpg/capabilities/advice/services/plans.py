@@ -1,7 +1,5 @@
 """Plans, as `EXPLAIN (VERBOSE, FORMAT JSON)` returns them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Search a vector index and its table, to compare the results. See docs/vector-search.md#how-recall-is-measured."""
 
-from __future__ import annotations
-
 import json
 import math
 import statistics

@@ -4,8 +4,6 @@ HNSW links each stored vector to its neighbors. A search for one therefore overs
 itself does not count as a result.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from statistics import fmean

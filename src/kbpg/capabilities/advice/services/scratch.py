@@ -1,7 +1,5 @@
 """A transaction that holds temporary functions, and is never committed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from typing import Any

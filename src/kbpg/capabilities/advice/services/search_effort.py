@@ -1,7 +1,5 @@
 """The setting that trades a vector index's speed for recall, and its value for the applications."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """What the catalog knows about a table that may need an index. All names are quoted as in SQL."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

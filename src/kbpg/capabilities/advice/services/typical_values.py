@@ -4,8 +4,6 @@ A generic plan assumes that `created > $1` matches a third of the rows, and `sta
 Applications usually ask for the last few rows, or for the rare state.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import Any

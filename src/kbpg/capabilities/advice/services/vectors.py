@@ -1,7 +1,5 @@
 """pgvector's types and operators, and the nearest-neighbor searches in a plan."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

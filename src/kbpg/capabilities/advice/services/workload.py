@@ -1,7 +1,5 @@
 """The statements that the applications run, on any node."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """`kbpg backup`: take, list, check and expire backups, and repair the WAL archive."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime

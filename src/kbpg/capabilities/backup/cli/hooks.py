@@ -1,7 +1,5 @@
 """A later command finishes an interrupted restore."""
 
-from __future__ import annotations
-
 from kbpg.cluster.workflow import SessionHooks, Workflow
 from kbpg.services.state_file import RESTORE_STATE
 

@@ -1,7 +1,5 @@
 """Parse the options `--to` and `--repository-time`."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from datetime import UTC, datetime

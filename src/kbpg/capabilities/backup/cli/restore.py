@@ -1,7 +1,5 @@
 """`kbpg restore`: point-in-time recovery, partial restores, disaster recovery and clones."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

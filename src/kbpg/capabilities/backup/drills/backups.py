@@ -1,7 +1,5 @@
 """Backup drills: a repository outage, and a point-in-time recovery followed by its undo."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The backup drills and their undo steps."""
 
-from __future__ import annotations
-
 from kbpg.capabilities.backup.drills import backups, soak
 from kbpg.drills import host_faults
 from kbpg.drills.hooks import DrillHooks

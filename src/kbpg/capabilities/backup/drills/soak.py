@@ -1,7 +1,5 @@
 """The soak test's backups, restores and repository outage."""
 
-from __future__ import annotations
-
 from random import Random
 
 from psycopg.sql import SQL

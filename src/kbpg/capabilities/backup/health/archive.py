@@ -1,7 +1,5 @@
 """Health checks for the WAL archive: archiving failures, conflicts and gaps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kbpg.capabilities.backup.health.queries import backup_state

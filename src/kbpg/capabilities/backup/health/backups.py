@@ -1,7 +1,5 @@
 """Health checks for backups: schedule, repositories, disk space and restore tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 

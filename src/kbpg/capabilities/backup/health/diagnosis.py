@@ -1,7 +1,5 @@
 """Backups in `kbpg diagnose`, and the health checks for interrupted restores."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The days until a data disk is too full for a restore test, or a repository for a full backup."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

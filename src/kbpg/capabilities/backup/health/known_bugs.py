@@ -1,7 +1,5 @@
 """pgBackRest's part of the notice about versions with known bugs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kbpg.engine.context import Context

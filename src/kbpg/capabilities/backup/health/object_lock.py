@@ -1,7 +1,5 @@
 """Report whether S3 Object Lock protects the backups, from what the primary's backup agent has checked."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from contextlib import suppress

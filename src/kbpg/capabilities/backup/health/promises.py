@@ -1,7 +1,5 @@
 """The promises about backups and the WAL archive, from the verdicts that the primary's backup agent has stored."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What the health checks of backups read."""
 
-from __future__ import annotations
-
 from kbpg.capabilities.backup.health.status import agent_state
 from kbpg.capabilities.backup.services.backup_state import BackupState
 from kbpg.capabilities.backup.services.repository_space import RepositorySpaceFact

@@ -1,7 +1,5 @@
 """Backups and WAL archiving in the assessment and in `kbpg status`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime

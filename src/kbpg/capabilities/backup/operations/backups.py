@@ -1,7 +1,5 @@
 """List, take, check and expire backups, through the backup agent on the primary."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

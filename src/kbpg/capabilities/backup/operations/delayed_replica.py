@@ -4,8 +4,6 @@ Replay stays paused until the restore has succeeded or is discarded: otherwise t
 between two attempts. These statements use the socket, because the replica gets kbpg's password late.
 """
 
-from __future__ import annotations
-
 import shlex
 
 from kbpg.common.errors import HostError, Refused, UsageError

@@ -1,7 +1,5 @@
 """The part of backups in `kbpg reinit` and the recovery of credentials."""
 
-from __future__ import annotations
-
 from kbpg.capabilities.backup.operations.reinit import reinitialize_from_backup
 from kbpg.capabilities.backup.services.pgbackrest import SecretsFact
 from kbpg.operations.hooks import OperationHooks

@@ -1,7 +1,5 @@
 """`kbpg reinit --from-backup`. `on_host/backup/replica_restore.py` is the part that runs on the replica."""
 
-from __future__ import annotations
-
 from kbpg.capabilities.backup.operations.backups import require_backups
 from kbpg.capabilities.backup.services.agent import call_agent
 from kbpg.cluster.clone_size import require_disk_space

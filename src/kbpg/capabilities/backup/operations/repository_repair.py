@@ -1,7 +1,5 @@
 """Make a repository usable again: restore its file permissions and its lost info files."""
 
-from __future__ import annotations
-
 import base64
 import re
 import shlex

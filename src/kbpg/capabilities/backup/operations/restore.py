@@ -7,8 +7,6 @@ With only one db host, the copy is made there, and clients also wait while it st
 See docs/adr/0027-restore-to-a-copy.md.
 """
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass, field, replace
 

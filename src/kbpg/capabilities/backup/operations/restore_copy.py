@@ -3,8 +3,6 @@
 The copy is made by a job on its host. It stays there if kbpg is interrupted, and the same command reuses it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace

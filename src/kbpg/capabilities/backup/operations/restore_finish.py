@@ -1,7 +1,5 @@
 """Finish a restore whose copy has become the primary: keep the replaced data, and bring the replicas back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 

@@ -6,8 +6,6 @@ both cases a placeholder replaces the data directory (`datadirs.add_placeholder`
 a Raft member but does not clone.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Bring the replicas back after the cutover of a restore."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Decide whether an interrupted restore is finished or rolled back, and do that."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from kbpg.capabilities.backup.operations.restore_copy import (

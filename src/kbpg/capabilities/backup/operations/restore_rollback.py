@@ -1,7 +1,5 @@
 """Return to the original data when a cutover fails, as long as the copy has never been the primary."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Stop PostgreSQL behind the back of a paused Patroni, set its data aside, and keep a troubled node out."""
 
-from __future__ import annotations
-
 import shlex
 from contextlib import suppress
 

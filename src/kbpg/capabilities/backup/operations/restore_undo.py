@@ -1,7 +1,5 @@
 """The data that restores have replaced: list it, return to it, or remove it."""
 
-from __future__ import annotations
-
 import re
 
 from kbpg.capabilities.backup.operations.delayed_replica import resume_replay

@@ -3,8 +3,6 @@
 The backup is recovered and verified on the first db host before Patroni starts. Patroni's bootstrap only renames it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -93,7 +91,7 @@ class RestoredData(ClusterRecord):
         self._start_container(runtime)
         try:
             identifier = self._restore(runtime)
-        except (Refused, AgentFailed):
+        except Refused, AgentFailed:
             self._remove_container(runtime)
             raise
         self._remove_container(runtime)

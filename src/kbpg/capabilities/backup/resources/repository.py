@@ -1,11 +1,11 @@
 """Checks for existing backups that pgBackRest could not read, or that a change would leave behind."""
 
-from __future__ import annotations
-
 import hashlib
 import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+
+lazy from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from kbpg.common.secret import Secret
 from kbpg.credentials.model import BACKUP_KEY
@@ -30,8 +30,6 @@ def is_readable_with_key(head: bytes, key: Secret | None) -> bool:
     """
     if key is None or not head.startswith(ENCRYPTED_HEADER):
         return key is None and head.startswith(PLAINTEXT_HEADER)
-    from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
-
     salt = head[8:16]
     part = b""
     made = b""

@@ -1,7 +1,5 @@
 """The nodes record uploads by a repository's position in the inventory, so one that is behind must not move."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Checks before pgBackRest's version changes (ADR 0046)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

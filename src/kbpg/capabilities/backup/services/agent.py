@@ -1,7 +1,5 @@
 """Run commands and jobs of the backup agent (`kbpg.on_host.backup`) on a db host."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Whether WAL archiving is stuck. `kbpg status` and `kbpg diagnose` share this definition."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The state files that the backup agent writes on each db host."""
 
-from __future__ import annotations
-
 import json
 import math
 import shlex

@@ -1,7 +1,5 @@
 """Show the progress of a backup or restore, which the agent reports as a phase and a percentage."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

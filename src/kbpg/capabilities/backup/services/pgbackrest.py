@@ -1,7 +1,5 @@
 """The backup files on each host, and the stanzas that `pgbackrest info` lists."""
 
-from __future__ import annotations
-
 import functools
 import json
 import math
@@ -27,6 +25,7 @@ from kbpg.services.compat_backup_agent import LAUNCHER_ENTRY_POINT
 from kbpg.services.files import NOT_FOUND_STATUS, combined_digest
 from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, Layout, host_paths
 from kbpg.services.templates import render, templates_directory
+lazy from kbpg.credentials.certificates.parsing import common_name, parse_certificates
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -196,8 +195,6 @@ def _db_host_common_names(context: Context) -> list[str]:
     """
     if context.pki.ca_key is not None:
         return [host.name for host in context.inventory.db]
-    from kbpg.credentials.certificates.parsing import common_name, parse_certificates
-
     names = {
         host.name: common_name(parse_certificates(context.pki.hosts[host.name].certificate)[0])
         for host in context.inventory.db

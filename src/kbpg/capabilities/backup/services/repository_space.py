@@ -1,7 +1,5 @@
 """The free space of a repository's file system."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass
 

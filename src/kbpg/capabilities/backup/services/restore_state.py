@@ -1,7 +1,5 @@
 """The phases of a restore, and the state file on the db hosts from which it is resumed."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """The files with which an image build tests a version of pgBackRest. They contain nothing of the cluster."""
 
-from __future__ import annotations
-
 from kbpg.capabilities.backup.services import pgbackrest
 from kbpg.common.secret import Secret
 from kbpg.credentials.model import BACKUP_KEY

@@ -1,7 +1,5 @@
 """WAL streaming to the proxy that has a repository, and how much data would be lost with all db hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta

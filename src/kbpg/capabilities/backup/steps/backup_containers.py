@@ -1,7 +1,5 @@
 """The backup agent on the db hosts, and the repository server on a proxy."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -53,6 +51,7 @@ from kbpg.steps.resources.container import (
 )
 from kbpg.steps.resources.files import Directory, File
 from kbpg.steps.resources.probe import Probe
+lazy from kbpg.credentials.certificates.issuing import issue_temporary_client_certificate
 
 STOP_TIMEOUT = 10
 """Seconds for a running backup to stop. The next host that is due takes it again."""
@@ -78,8 +77,6 @@ def existing_backup_checks(context: Context, keeper: Host | None) -> list[Stage]
 
 def source_client_tls_files(source: Context) -> Mapping[str, bytes]:
     """Return TLS files for the source's repository server: valid for a week, if kbpg holds the CA's key."""
-    from kbpg.credentials.certificates.issuing import issue_temporary_client_certificate
-
     host = source.inventory.first_db
     leaf = issue_temporary_client_certificate(source.pki, host.name) or source.pki.hosts[host.name]
     return tls_file_contents(replace(source, pki=replace(source.pki, hosts={host.name: leaf})), host)

@@ -1,7 +1,5 @@
 """The requirement of step 00 that protects the key of existing backups."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from kbpg.capabilities.backup.services.backup_state import BackupStateFact

@@ -1,7 +1,5 @@
 """The stages that bring restored data up to the current inventory: roles, databases and privileges."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

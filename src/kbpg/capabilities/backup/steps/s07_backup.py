@@ -1,7 +1,5 @@
 """Step 07: pgBackRest on the db hosts and, if configured, a repository on a proxy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 

@@ -1,9 +1,9 @@
 """Part of step 07: stream WAL to the proxy that has a repository (`backup.stream_wal`)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
+
+lazy from psycopg.sql import SQL, Identifier
 
 from kbpg.capabilities.backup.services import pgbackrest, wal_stream
 from kbpg.capabilities.backup.services.wal_stream import SafeFact
@@ -157,8 +157,6 @@ class StreamRole(PrimaryResource):
         return {**shown, "password": "set" if found["verifier"] else "none"}
 
     def fix(self, runtime: Runtime, change: Change) -> None:
-        from psycopg.sql import SQL, Identifier
-
         name = Identifier(STREAM_ROLE)
         if not self._enabled:
             self.execute(runtime, SQL("DROP ROLE {}").format(name))

@@ -1,7 +1,5 @@
 """The option that skips the long part of the verification."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

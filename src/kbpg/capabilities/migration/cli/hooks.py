@@ -1,16 +1,13 @@
 """An upgrade restricts other commands, and they finish its interrupted cutover."""
 
-from __future__ import annotations
-
 from kbpg.cluster.workflow import OpeningSession, SessionHooks, Workflow
 from kbpg.engine.needs import Effect, Needs
 from kbpg.services.state_file import UPGRADE_STATE
+lazy from kbpg.capabilities.migration.cli.restrictions import check_command
 
 
 def _before_command(opening: OpeningSession, needs: Needs) -> None:
     if opening.context.inventory.site:
-        from kbpg.capabilities.migration.cli.restrictions import check_command
-
         check_command(opening, needs)
 
 

@@ -1,12 +1,12 @@
 """`kbpg import`: move a database from another PostgreSQL server into this cluster."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Annotated
 
 import typer
+lazy import psycopg
+lazy from psycopg.conninfo import conninfo_to_dict
 
 from kbpg.capabilities.migration.cli.checksums import SkipChecksums, skipped_checksums_warning
 from kbpg.capabilities.migration.cli.obstacles import report_check, require_no_obstacles
@@ -154,9 +154,6 @@ def abort_import(ctx: typer.Context, source_gone: SourceGoneOption = False) -> N
 
 def parse_source(uri: str) -> dict[str, str]:
     """Return libpq's parameters. Raises `UsageError`, which never repeats the URI, as it may hold a password."""
-    import psycopg
-    from psycopg.conninfo import conninfo_to_dict
-
     try:
         found = {key: str(value) for key, value in conninfo_to_dict(uri.strip()).items()}
     except psycopg.Error:

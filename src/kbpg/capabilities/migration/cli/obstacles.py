@@ -1,7 +1,5 @@
 """Print the obstacles to an upgrade or an import."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict
 

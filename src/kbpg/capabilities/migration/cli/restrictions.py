@@ -1,7 +1,5 @@
 """Refuse the commands that an upgrade of two sites makes unsafe."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from kbpg.capabilities.migration.services.state import (

@@ -1,7 +1,5 @@
 """Open the sessions of `kbpg upgrade`, which works with the inventory of either site."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`kbpg upgrade`: move the cluster to a new major version of PostgreSQL."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Health checks for an upgrade or an import in progress."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kbpg.capabilities.cdc.slots import SlotsFact

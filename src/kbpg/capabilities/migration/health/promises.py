@@ -1,7 +1,5 @@
 """Verify the promises that an upgrade relies on."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kbpg.capabilities.backup.health.promises import verifications

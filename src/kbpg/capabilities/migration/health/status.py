@@ -1,7 +1,5 @@
 """The line of `kbpg status` about an upgrade or an import."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kbpg.capabilities.cdc.slots import SlotsFact

@@ -1,7 +1,5 @@
 """What prevents an upgrade or an import. The SQL checks are in on_host/migration/obstacles.py."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 from kbpg.capabilities.backup.operations.restore_undo import list_pre_restore_data

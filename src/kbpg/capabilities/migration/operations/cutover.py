@@ -1,7 +1,5 @@
 """Move clients between the two clusters of an upgrade, and settle a cutover that was interrupted."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress

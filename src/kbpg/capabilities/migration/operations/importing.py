@@ -1,7 +1,5 @@
 """`kbpg import`: copy a database from another server, follow it, and cut over."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import wait

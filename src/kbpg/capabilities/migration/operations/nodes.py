@@ -1,7 +1,5 @@
 """Move a db host to the cluster of another major version: by converting its data, or by cloning that cluster."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext

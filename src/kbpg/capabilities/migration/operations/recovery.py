@@ -4,8 +4,6 @@ If the cluster that served clients is lost, the other one takes over. As in a fo
 `lossy`, so the same command completes it after an interruption.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Route the proxies, a standby site's too, to one of the two clusters of an upgrade."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

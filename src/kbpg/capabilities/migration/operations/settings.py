@@ -1,7 +1,5 @@
 """The inventory's settings that differ between the two clusters of an upgrade."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 

@@ -1,7 +1,5 @@
 """An upgrade in progress: its state, and a `Runtime` for each of its two clusters."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace

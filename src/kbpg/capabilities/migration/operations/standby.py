@@ -4,8 +4,6 @@ Its proxies are routed with the source's (`routes.py`), and `cli/restrictions.py
 once the new version may have commits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

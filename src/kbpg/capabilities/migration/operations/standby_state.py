@@ -1,7 +1,5 @@
 """A standby site's copy of the state of an upgrade at the source."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from kbpg.capabilities.migration.operations.settings import new_side, present_side

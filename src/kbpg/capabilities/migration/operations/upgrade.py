@@ -4,8 +4,6 @@ Both clusters share the DCS, in different namespaces. Each follows the other by 
 is fenced, so a cutover is the same in both directions. See docs/adr/0031-major-upgrades.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Send the migration agent (`kbpg.on_host.migration`) to a db host, and run its commands."""
 
-from __future__ import annotations
-
 import functools
 import zipfile
 from collections.abc import Callable, Iterable, Iterator, Sequence

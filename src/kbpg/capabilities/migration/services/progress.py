@@ -1,7 +1,5 @@
 """The progress of an upgrade or an import, as one line of text."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """What replica-only hosts and a standby site cannot do during an upgrade, and for how long."""
 
-from __future__ import annotations
-
 import math
 
 from kbpg.capabilities.migration.services.state import STANDBY, Upgrade

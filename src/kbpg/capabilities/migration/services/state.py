@@ -1,12 +1,10 @@
 """The state files of an upgrade and of an import, and the context of each of an upgrade's two clusters."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, field, replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from kbpg.common.errors import Refused
 from kbpg.common.phases import Begins, Phase, RecordedProgress
@@ -195,10 +193,9 @@ class Import:
         return f"{self.source['host']}:{self.source.get('port', '5432')}/{self.source['dbname']}"
 
 
-State = TypeVar("State", bound=Upgrade | Import)
-
-
-def _newest(file: StateFile, parse: Callable[[str], State], context: Context, facts: Facts) -> State | None:
+def _newest[State: Upgrade | Import](
+    file: StateFile, parse: Callable[[str], State], context: Context, facts: Facts
+) -> State | None:
     names = [host.name for host in context.inventory.db]
     return newest_of(file.copies(context, facts, names, parse).values())
 
@@ -265,7 +262,7 @@ def read_import(runtime: Runtime) -> Import | None:
     return find_import(runtime.context, read_state_files(runtime))
 
 
-class MigrationProgress(RecordedProgress[State]):
+class MigrationProgress[State: Upgrade | Import](RecordedProgress[State]):
     """Recording raises `HostError` unless a majority of the voters has the new state."""
 
     def __init__(self, runtime: Runtime, file: StateFile, state: State) -> None:

@@ -1,7 +1,5 @@
 """Preflight checks of a db host's data directory, and of what is fixed once the cluster is initialized."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Preflight checks of memory, disks and mounts."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

@@ -1,7 +1,5 @@
 """Preflight checks of a host's address, ports and firewall, and of its connections to the other hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Read a host's listening sockets, and find those that occupy a port of the cluster."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

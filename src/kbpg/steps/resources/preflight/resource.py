@@ -1,7 +1,5 @@
 """The resource that runs all preflight checks of one host. It changes nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from kbpg.cluster.outage.reader import outage_facts

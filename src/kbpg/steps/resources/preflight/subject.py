@@ -1,10 +1,7 @@
 """The input and the result of a preflight check, which is a pure function of the gathered facts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TypeVar
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
@@ -21,8 +18,6 @@ from kbpg.services.docker import (
 )
 from kbpg.services.layout import HOST_METRICS, RAFT_VOTER
 from kbpg.steps.resources.preflight.ports import RequiredPort
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -79,7 +74,7 @@ class PreflightSubject:
     context: Context | None = None
     adopting: bool = False
 
-    def get_fact(self, fact: Fact[T]) -> T:
+    def get_fact[T](self, fact: Fact[T]) -> T:
         """Return the fact's value on this host. Raises `NotKnown`."""
         return self.facts.get(fact, self.host.name)
 
@@ -87,7 +82,7 @@ class PreflightSubject:
         """Return whether a host belongs to the other cluster of an upgrade."""
         return bool(self.context and self.context.sibling and name in self.context.sibling.hosts)
 
-    def get_fact_by_host(self, fact: Fact[T], *, db: bool = False) -> dict[str, T]:
+    def get_fact_by_host[T](self, fact: Fact[T], *, db: bool = False) -> dict[str, T]:
         """Return the fact's value by host name, for all hosts (or db hosts) on which it is known."""
         hosts = self.inventory.db if db else self.inventory.hosts
         found = {

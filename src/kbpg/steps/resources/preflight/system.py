@@ -1,7 +1,5 @@
 """Preflight checks of the operating system, Docker and the clock."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Mapping
 
