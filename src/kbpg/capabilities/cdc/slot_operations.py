@@ -151,19 +151,19 @@ def _create_on_replicas(runtime: Runtime, primary: str, replicas: Sequence[str],
 
 
 def _create_on_node(runtime: Runtime, host: str, slot: PermanentSlot) -> None:
-    waits = TRANSACTION_WAITS * runtime.context.inventory.pgbouncer.transaction_wait_seconds
-    timeout = SQL("SET statement_timeout = {}").format(sql.STATEMENT_TIMEOUT + 1000 * waits)
+    wait_seconds = TRANSACTION_WAITS * runtime.context.inventory.pgbouncer.transaction_wait_seconds
+    timeout = SQL("SET statement_timeout = {}").format(sql.STATEMENT_TIMEOUT + 1000 * wait_seconds)
     create = SQL("SELECT pg_catalog.pg_create_logical_replication_slot({}, {})").format(
         slot.name, slot.plugin
     )
     login = runtime.context.superuser_login(slot.database)
     try:
-        sql.execute(runtime.hosts[host], login, timeout, create, seconds=sql.SESSION_DEADLINE + waits)
+        sql.execute(runtime.hosts[host], login, timeout, create, seconds=sql.SESSION_DEADLINE + wait_seconds)
     except HostError as error:
         if "timeout" in error.reason:
             error.hint = (
                 "a new slot waits for open write transactions, which kbpg top lists; "
-                "end the long ones, or raise pgbouncer.transaction_wait"
+                "terminate the long ones, or raise pgbouncer.transaction_wait"
             )
         raise
 
