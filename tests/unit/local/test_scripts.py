@@ -97,6 +97,23 @@ def test_failed_apt_update_is_reported_but_not_fatal(machine: Machine) -> None:
     assert (ran.code, ran.said) == (0, ["apt-get update failed"])
 
 
+def test_an_old_python_is_refused(machine: Machine) -> None:
+    machine.has("python3", "exit 1")
+    ran = machine.run("find_python")
+    assert (ran.code, ran.said[0]) == (1, "error: Python 3.15 or newer was not found")
+
+
+def test_an_environment_with_an_old_python_is_refused(machine: Machine) -> None:
+    for name in ("python3", "basename", "pip"):
+        machine.has(name)
+    machine.has("cmp", "exit 1")
+    machine.has("python", "exit 1")
+    (machine.directory / ".venv").symlink_to(".")
+    ran = machine.run("make_venv requirements.lock", before=f"cd {machine.directory}")
+    assert (ran.code, ran.said[0]) == (1, "error: .venv has a Python older than 3.15")
+    assert not any(line.startswith("pip") for line in ran.called)
+
+
 def test_docker_permission_error_is_reported_immediately(machine: Machine) -> None:
     machine.has("docker", f'echo "{REFUSED}" >&2; exit 1')
     machine.has("dockerd")
