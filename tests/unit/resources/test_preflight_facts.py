@@ -188,6 +188,7 @@ def test_ss_names_the_process_that_listens(listening: int, shell: str) -> None:
 @pytest.mark.external
 @pytest.mark.parametrize("shell", SHELLS)
 def test_without_ss_only_address_and_port_are_known(listening: int, shell: str, tmp_path: Path) -> None:
+    (tmp_path / "cat").symlink_to(shutil.which("cat"))
     found = ask(PortsFact((listening,)), shell, path=str(tmp_path))
     assert found.listeners == (ListeningSocket("127.0.0.1", listening),)
 

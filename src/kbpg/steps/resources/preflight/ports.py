@@ -68,8 +68,9 @@ class PortsFact(ShellFact[PortsInUse]):
             'while read -r line; do echo "cgroup $pid $line"; done 2>/dev/null </proc/$pid/cgroup; done; '
             # If the host itself is a container, its id must not be attributed to the listener
             '[ "$found" ] && while read -r line; do echo "cgroup 0 $line"; done </proc/self/cgroup; '
-            "else for f in tcp tcp6; do while read -r _ at _ state _; do "
-            '[ "$state" = 0A ] && echo "proc $at"; done 2>/dev/null </proc/net/$f; done; fi; '
+            # Through a pipe: in a file, bash seeks after each line, and repeats or skips lines if sockets change
+            "else cat /proc/net/tcp /proc/net/tcp6 2>/dev/null | while read -r _ at _ state _; do "
+            '[ "$state" = 0A ] && echo "proc $at"; done; fi; '
             'ip -o -4 addr show 2>/dev/null | while read -r _ _ _ at _; do echo "address ${at%/*}"; done; true'
         )
 
