@@ -23,11 +23,10 @@ class Person:
     def __init__(self, lab: Lab, *args: str) -> None:
         self.shown = b""
         self.terminal, device = pty.openpty()
-        # Opened by the leader of a new session, it becomes the controlling terminal
-        streams = [(os.POSIX_SPAWN_OPEN, each, os.ttyname(device), os.O_RDWR, 0) for each in range(3)]
+        streams = [(os.POSIX_SPAWN_DUP2, device, stream) for stream in range(3)]
         environment = os.environ | {"TERM": "xterm", "COLUMNS": "80", "LINES": "24"}
-        argv = [*KBPG, "-i", str(lab.inventory), *args]
-        self.pid = os.posix_spawn(argv[0], argv, environment, file_actions=streams, setsid=True)
+        argv = ["setsid", "--ctty", *KBPG, "-i", str(lab.inventory), *args]
+        self.pid = os.posix_spawnp(argv[0], argv, environment, file_actions=streams)
         os.close(device)
 
     def sees(self, text: str, deadline: float = 20) -> None:
