@@ -112,9 +112,13 @@ def test_a_write_is_committed_only_when_a_majority_has_it_on_disk(members, hung)
 @pytest.mark.parametrize("hung", [0, 1], ids=["leader", "follower"])
 def test_one_hung_disk_delays_nobody(members, hung):
     members.start()
-    order = members.leader_first()
-    members.hang_disks([order[hung]])
-    assert all(store.set(address, "value", timeout=30) for address, store in members.stores.items())
+    address = members.leader_first()[hung]
+    members.hang_disks([address])
+    hung_member = members.stores[address]
+    others = [store for store in members.stores.values() if store is not hung_member]
+    assert all(store.set("key", "value", timeout=30) for store in others)
+    # A pause of this process can start an election, and a candidate that cannot save its own vote must wait
+    assert hung_member.set("key", "value", timeout=30) or not hung_member._SyncObj__raftLog.is_vote_saved
 
 
 @pytest.mark.slow
