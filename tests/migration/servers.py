@@ -1,5 +1,6 @@
 """Local PostgreSQL servers, and the agent's commands in the order in which kbpg runs them."""
 
+import io
 import json
 import os
 import re
@@ -192,6 +193,7 @@ class LiveUpgrade:
         with (
             patch.multiple(pg_upgrade, DATA=new.data, SOCKETS=new.directory, _run=as_owner, **paths),
             patch.object(pg_upgrade.Conversion, "program", lambda _, major, name="": programs(major) / name),
+            patch("sys.stdin", io.StringIO("patroni\n")),  # the output of `docker stop`
         ):
             call(messages.Initialize(settings))
             position = call(messages.Convert(settings, replica=True))
