@@ -134,6 +134,50 @@ def test_a_vote_counts_only_when_it_is_on_disk(members):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("members", [1], indirect=True)
+@pytest.mark.parametrize("save_seconds", [0.3, 0.6, 1.5])
+def test_most_elections_succeed_on_slow_disks(members, monkeypatch, save_seconds):
+    """A candidate waits for its own disk before it requests votes, and then for the voter's."""
+    monkeypatch.setattr(raft_log.DurableLog, "save_seconds", save_seconds)
+    members.start()
+    [address] = members.addresses
+    draw_timeout = members.stores[address]._SyncObj__generateRaftTimeout
+    pairs = [(draw_timeout(), draw_timeout()) for _ in range(2000)]
+
+    split_votes = [pair for pair in pairs if max(pair) - min(pair) < save_seconds]
+    assert len(split_votes) < 0.4 * len(pairs)
+    assert min(min(pair) for pair in pairs) > 2 * save_seconds
+
+
+@pytest.mark.slow
+def test_an_election_succeeds_although_its_timeout_exceeds_that_of_idle_connections(members, monkeypatch):
+    monkeypatch.setattr(raft, "election_timeout_factor", lambda _: 1000)
+    first, second, _ = members.addresses
+    members.start(first, second)
+    for store in members.stores.values():
+        store.conf.connectionRetryTime = 1  # as with raft-reconnect.patch
+    candidate = members.stores[first]
+    until(lambda: candidate.isNodeConnected(members.stores[second].selfNode))
+
+    timeout = candidate.conf.connectionTimeout + 1
+    candidate._SyncObj__generateRaftTimeout = lambda: timeout
+    candidate._SyncObj__raftElectionDeadline = raft.monotonic() + timeout
+    until(candidate._isLeader)
+
+
+@pytest.mark.parametrize("is_connected", [True, False])
+def test_nothing_is_sent_before_the_handshake_has_finished(is_connected):
+    store = Mock(otherNodes=["other"])
+    store._getLeader.return_value = None
+    store.isNodeConnected.return_value = is_connected
+    member = raft.Member(store)
+
+    member.send_keepalives()
+    member.send("other", {"type": "request_vote"})
+    assert store._SyncObj__transport.send.call_count == (2 if is_connected else 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("members", [1], indirect=True)
 def test_entries_after_a_snapshot_survive_an_interrupted_compaction(members, monkeypatch):
     (address,) = members.addresses
     members.start()

@@ -24,8 +24,10 @@ HOOKS = HookSet()
 Message = dict[str, Any]
 REPLY_DELAY = 0.03
 """Seconds for which a follower waits for its disk. After that, its reply to a later heartbeat reports the entries."""
-SAVES_PER_ELECTION, MAX_ELECTION_DELAY = 3, 10.0
-"""Election timeouts grow by the time for this many writes, up to that many seconds."""
+TIMEOUT_GROWTH = 5.0
+"""How much the factor for election timeouts grows for each second that a write to the disk takes."""
+MAX_TIMEOUT_FACTOR = 10.0
+KEEPALIVE_INTERVAL = 1.0
 NEED_SAVED_VOTE = ("request_vote", "response_vote", "append_entries")
 
 logger = logging.getLogger("kbpg")
@@ -37,7 +39,8 @@ class Member:
     def __init__(self, store: SyncObj) -> None:
         self._store = store
         self._log: DurableLog = store._SyncObj__raftLog
-        self._transmit: Callable[[Node, Message], bool] = store._SyncObj__transport.send
+        self._transport_send: Callable[[Node, Message], bool] = store._SyncObj__transport.send
+        self._next_keepalive = 0.0
         self._held: list[tuple[Node, Message]] = []
         self._synced: dict[tuple[int, Node], int] = {}
         """As the leader: the followers' durable indexes, by term and node."""
@@ -71,6 +74,20 @@ class Member:
             synced = min(self._log.synced_index, message["next_node_idx"] - 1)
             message = {**message, "synced": synced, "term": self._store.raftCurrentTerm}
         return self._transmit(node, message)
+
+    def _transmit(self, node: Node, message: Message) -> bool:
+        """A message during the handshake would make the other member close the connection."""
+        return bool(self._store.isNodeConnected(node)) and self._transport_send(node, message)
+
+    def send_keepalives(self) -> None:
+        """pysyncobj drops messages on a connection that was idle for 3.5 s, as during an election on slow disks.
+
+        Members ignore a message of an unknown type.
+        """
+        if self._store._getLeader() is None and monotonic() >= self._next_keepalive:
+            self._next_keepalive = monotonic() + KEEPALIVE_INTERVAL
+            for node in self._store.otherNodes:
+                self._transmit(node, {"type": "keepalive"})
 
     def _lowest_request(self, index: int) -> int:
         """The leader steps back until the logs match. The rejection of its next batch must not undo a step."""
@@ -116,10 +133,11 @@ class Member:
         return entry[1] if entry and entry[2] == term else 0
 
 
-def election_delay(store: SyncObj) -> float:
+def election_timeout_factor(store: SyncObj) -> float:
+    """Members that time out within one write of each other split the vote, so the random range must grow too."""
     log = getattr(store, "_SyncObj__raftLog", None)
     seconds = log.save_seconds if isinstance(log, DurableLog) else 0.0
-    return min(SAVES_PER_ELECTION * seconds, MAX_ELECTION_DELAY)
+    return min(1 + TIMEOUT_GROWTH * seconds, MAX_TIMEOUT_FACTOR)
 
 
 def finish_compaction(store: SyncObj) -> None:
@@ -152,6 +170,7 @@ def tick_or_exit(store: SyncObj, original: Callable[[float], None], timeToWait: 
 def send_and_tick(store: SyncObj, original: Callable[[float], None], timeToWait: float = 0.0) -> None:
     if store.kbpg:
         store.kbpg.send_held_messages()
+        store.kbpg.send_keepalives()
     original(timeToWait)
 
 
@@ -188,7 +207,7 @@ def load_snapshot_and_keep_log(store: SyncObj, original: Callable[[bool], None],
 
 @HOOKS.replaces(SyncObj, SyncObj._SyncObj__generateRaftTimeout)
 def election_timeout(store: SyncObj, original: Callable[[], float]) -> float:
-    return original() + election_delay(store)
+    return original() * election_timeout_factor(store)
 
 
 def install() -> None:
