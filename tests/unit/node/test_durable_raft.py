@@ -3,6 +3,7 @@
 import errno
 import gc
 import itertools
+import random
 import threading
 import time
 from concurrent.futures import Future
@@ -11,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 from patroni.dcs.raft import KVStoreTTL, RaftError
-from pysyncobj import SyncObj, journal, serializer
+from pysyncobj import SyncObj, journal, serializer, syncobj
 from pysyncobj.utility import TcpUtility
 from tests.fakes.ports import reserved_port
 
@@ -138,6 +139,7 @@ def test_a_vote_counts_only_when_it_is_on_disk(members):
 def test_most_elections_succeed_on_slow_disks(members, monkeypatch, save_seconds):
     """A candidate waits for its own disk before it requests votes, and then for the voter's."""
     monkeypatch.setattr(raft_log.DurableLog, "save_seconds", save_seconds)
+    monkeypatch.setattr(syncobj, "random", random.Random(1))
     members.start()
     [address] = members.addresses
     draw_timeout = members.stores[address]._SyncObj__generateRaftTimeout
