@@ -139,7 +139,7 @@ def test_a_vote_counts_only_when_it_is_on_disk(members):
 def test_most_elections_succeed_on_slow_disks(members, monkeypatch, save_seconds):
     """A candidate waits for its own disk before it requests votes, and then for the voter's."""
     monkeypatch.setattr(raft_log.DurableLog, "save_seconds", save_seconds)
-    monkeypatch.setattr(syncobj, "random", random.Random(1))
+    monkeypatch.setattr(syncobj, "random", random.Random(1))  # noqa: S311
     members.start()
     [address] = members.addresses
     draw_timeout = members.stores[address]._SyncObj__generateRaftTimeout
