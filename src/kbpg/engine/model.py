@@ -310,6 +310,14 @@ class Resource(ABC):
     loads: bool = False
     """Whether `fix` makes that service load its files. Changed files can do no harm until then."""
 
+    @property
+    def max_fixes(self) -> int:
+        """How often a stage may run `fix`.
+
+        An awaited state can be lost again: a new replica streams, and then Patroni restarts it to copy logical slots.
+        """
+        return 3 if self.waits else 1
+
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         """Return (host, fact) pairs to gather: on the place itself, or on every db host for `CLUSTER`."""
         names = context.db_names if place == CLUSTER else [place]

@@ -1,11 +1,13 @@
 """Plan and apply: gather facts, compare, fix the differences, gather the affected facts again, and compare again.
 
-A stage is complete when a comparison finds no difference. Within a stage each resource is fixed at most once, and one
-that still differs afterwards fails with `NotConverged`. A difference that a fix causes (a rewritten config file
-no longer matches its loaded marker) is found by the next comparison, so there are no handlers or triggers.
+A stage is complete when a comparison finds no difference. Within a stage each resource is fixed at most
+`Resource.max_fixes` times, and one that still differs afterwards fails with `NotConverged`. A difference that a fix
+causes (a rewritten config file no longer matches its loaded marker) is found by the next comparison, so there are no
+handlers or triggers.
 """
 
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
@@ -408,15 +410,18 @@ class Run:
     def _converge_stage(self, step: Step, stage: Stage) -> None:
         attempted: Outcomes = {}
         items = self._items_within_limit(stage)
+        fixes: Counter[Placed] = Counter()
         while True:
             self.reading.gather(items)
-            found = self._compare_despite_slow_hosts(stage, attempted)
-            todo = [c for c in found if c.is_fixable and c.placed not in attempted]
-            stuck = [c for c in found if c.change and (c.placed in attempted or (c.is_unknown and not todo))]
+            exhausted = {item for item in items if fixes[item] >= item.resource.max_fixes}
+            found = self._compare_despite_slow_hosts(stage, exhausted)
+            todo = [c for c in found if c.is_fixable and c.placed not in exhausted]
+            stuck = [c for c in found if c.change and (c.placed in exhausted or (c.is_unknown and not todo))]
             if stuck or not todo:
                 break
             outcomes = apply_fixes(self.reading, step, stage, todo, self._watch)
             attempted |= outcomes
+            fixes.update(outcomes.keys())
             if self._watch.canary.error:
                 break
             ended = {outcome.status for outcome in outcomes.values()}
@@ -427,14 +432,14 @@ class Run:
                 break
         self._record_stage_outcomes(step, found, attempted)
 
-    def _compare_despite_slow_hosts(self, stage: Stage, attempted: Outcomes) -> list[Comparison]:
+    def _compare_despite_slow_hosts(self, stage: Stage, exhausted: set[Placed]) -> list[Comparison]:
         """A timeout that would fail the stage is confirmed with a longer one: a change can keep a small host busy."""
         found = self._compare_stage(stage)
-        has_more_fixes = any(each.is_fixable and each.placed not in attempted for each in found)
+        has_more_fixes = any(each.is_fixable and each.placed not in exhausted for each in found)
         timed_out = [
             each.placed
             for each in found
-            if isinstance(each.not_known, NoAnswer) and (each.placed in attempted or not has_more_fixes)
+            if isinstance(each.not_known, NoAnswer) and (each.placed in exhausted or not has_more_fixes)
         ]
         if not timed_out or self._watch.canary.error:
             return found

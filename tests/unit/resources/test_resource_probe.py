@@ -35,6 +35,20 @@ def run(scenario: dict[str, CountingHost], resource: Probe) -> Run:
     return run
 
 
+def hosts_that_report(values: list[str]) -> dict[str, CountingHost]:
+    """Each read of db-1 takes the next of `values` off the list."""
+    scenario = hosts()
+    put(scenario["db-2"], b="2")
+    read = scenario["db-1"].read
+
+    def read_next_value(*args, **kwargs):
+        put(scenario["db-1"], a=values.pop(0))
+        return read(*args, **kwargs)
+
+    scenario["db-1"].read = read_next_value
+    return scenario
+
+
 def test_satisfied_condition_is_not_polled() -> None:
     scenario = hosts()
     put(scenario["db-1"], a="1")
@@ -93,18 +107,29 @@ def test_timeout_is_reported_with_evidence(first: str, seen: str) -> None:
     ids=["holds", "transient", "lasting", "unreadable", "other changes"],
 )
 def test_plan_queries_again_if_only_probes_differ(values, others, status) -> None:
-    scenario, left = hosts(), list(values)
-    put(scenario["db-2"], b="2")
-    read = scenario["db-1"].read
-
-    def read_next_value(*args, **kwargs):
-        put(scenario["db-1"], a=left.pop(0))
-        return read(*args, **kwargs)
-
-    scenario["db-1"].read = read_next_value
+    left = list(values)
     steps = [step(stage(("db-1", waiting(10)), *others))]
-    report = Run(context(), scenario, FakeHost("controller")).plan(steps)
+    report = Run(context(), hosts_that_report(left), FakeHost("controller")).plan(steps)
     assert (report.outcomes[0].status, left) == (status, [])
+
+
+@pytest.mark.parametrize("values", ["010011", "01?11", "01010011"], ids=["once", "unreadable", "twice"])
+def test_condition_that_is_lost_right_after_the_wait_is_awaited_again(values) -> None:
+    """A new replica streams for a moment before Patroni restarts it to copy the logical slots."""
+    left = list(values)
+    (outcome,) = run(hosts_that_report(left), waiting(10)).report.outcomes
+    assert (outcome.status, left) == (Status.CHANGED, [])
+
+
+def test_condition_that_never_lasts_fails() -> None:
+    left = list("0101010")
+    (outcome,) = run(hosts_that_report(left), waiting(10)).report.outcomes
+    assert (outcome.error.message, left) == ("did not reach the desired state: a: 0 → 1", [])
+
+
+def test_condition_that_is_lost_for_good_times_out() -> None:
+    (outcome,) = run(hosts_that_report(list("0100")), waiting(0)).report.outcomes
+    assert outcome.error.message == "timed out after 0 s: a: 0 → 1"
 
 
 def test_zero_deadline_polls_once_more() -> None:
