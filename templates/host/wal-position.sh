@@ -1,6 +1,6 @@
 #!/bin/sh
 # shellcheck disable=SC3012 # segment names are hexadecimal; dash supports \<
-# Prints pg_controldata and where the WAL ends. Runs in Patroni's image.
+# Prints pg_controldata, the timeline history, and where the WAL ends. Runs in Patroni's image.
 # This finds the end of the WAL, not the checkpoint in pg_control: WAL that a replica has acknowledged is on its disk
 # and may be far beyond its last restartpoint. Only the newest timeline's segments count. The segment that contains
 # the timeline switch repeats the earlier records, so reading can start there.
@@ -25,6 +25,7 @@ if [ -z "$first" ] && [ ! -e /data/pgdata/backup_label ]; then
   echo "the WAL since the last checkpoint is missing" >&2
   exit 3
 fi
+[ -f "$timeline.history" ] && awk -v timeline="$timeline" '{ print "kbpg-history", timeline, $0 }' "$timeline.history"
 echo "kbpg-segments ${first:-none} ${last:-none}"
 [ -n "$first" ] && pg_waldump --quiet --path . "$first" "$last" 2>&1
 exit 0

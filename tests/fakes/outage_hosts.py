@@ -52,6 +52,8 @@ class OutageHosts:
             self.set_container(host.name, PATRONI, "running")
             self.set_container(host.name, self.store.member_container, "running")
         self.record_identifier("7")
+        for proxy in self.context.proxy_names:
+            self.report_up(proxy)
 
     def runtime(self, hosts: Mapping[str, FakeHost] | None = None) -> Runtime:
         connected = {name: (hosts or {}).get(name) or FakeHost(name) for name in self.answers}
@@ -125,10 +127,10 @@ class OutageHosts:
         self.set_status(host, receiving=True)
         self.put(host, _sender_fact(self.context), NO_RESPONSE if address is None else ((address,),))
 
-    def report_up(self, proxy: str, *names: str) -> None:
+    def report_up(self, proxy: str, *names: str, backend: str = "replicas") -> None:
         """HAProxy has these servers up, and the other db hosts down."""
         statuses = {host.name: "DOWN" for host in self.context.inventory.db} | dict.fromkeys(names, "UP")
-        servers = tuple(Server("replicas", name, status, "L7OK") for name, status in statuses.items())
+        servers = tuple(Server(backend, name, status, "L7OK") for name, status in statuses.items())
         self.put(proxy, HaproxyFact(self.context.inventory.ports.stats), servers)
 
     # --- The store ---

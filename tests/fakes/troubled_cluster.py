@@ -86,7 +86,7 @@ class TroubledCluster:
             "capabilities.sites.restrictions.is_cluster_initialized": self._is_initialized,
             "capabilities.sites.status.STATUS": replace(STATUS, site_role=self._site_role),
             "engine.run.WriteOutageGuard.can_start_changes": lambda *arguments: True,
-            "operations.fence.plan_fencing": lambda runtime: FencePlan("db-1", ("db-2",), "", False),
+            "operations.fence.plan_fencing": lambda *_, **__: FencePlan("db-1", ("db-2",), (), False),
         }
         for name in (
             "require_new_ca_trusted",

@@ -4,6 +4,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from kbpg.cluster.consensus_members import read_consensus, request_member_removal, take_leadership_from
+from kbpg.cluster.outage.permit import Permit
 from kbpg.cluster.patroni_change import await_stored_configuration
 from kbpg.common.errors import Refused
 from kbpg.engine.model import STOPS_PRIMARY, Interruption, Runtime
@@ -40,15 +41,16 @@ class StoreOperations:
 
     def start_empty(self, without: tuple[str, ...], start_nodes: Callable[[], None]) -> str:
         """Empty the store while all nodes are stopped, start them, and return the primary."""
-        primary = choose_first_primary(self.runtime, without)
-        self._empty(primary)
+        permit = choose_first_primary(self.runtime, without)
+        primary = permit.node
+        self._empty(permit)
         start_nodes()
         await_promotion(self.runtime, primary)
         await_stored_configuration(self.runtime, primary)
         return primary
 
-    def _empty(self, primary: str) -> None:
-        store_rebuild.rebuild(self.runtime, RebuildPlan(primary, reset=True))
+    def _empty(self, permit: Permit) -> None:
+        store_rebuild.rebuild(self.runtime, RebuildPlan(permit, reset=True))
 
     @property
     def password_change_interruption(self) -> Interruption:
@@ -129,11 +131,11 @@ class ExternalEtcdOperations(StoreOperations):
         if not read_consensus(self.runtime).hosts_with_quorum:
             raise Refused("the external etcd has no quorum", hint="repair it with etcd's own tools")
 
-    def _empty(self, primary: str) -> None:
+    def _empty(self, permit: Permit) -> None:
         self.delete_remote_keys(set(Rebuild(self.runtime).read_state().recorded.values()))
         if not store_rebuild.has_lost_only_keys(self.runtime):
             raise Refused("the external etcd still has the cluster's keys", hint="delete them, and try again")
-        prepare_empty_store(self.runtime, primary, reset=False)
+        prepare_empty_store(self.runtime, permit, reset=False)
 
     def require_namespace_access(self, namespace: str) -> None:
         external_etcd.require_namespace_access(self.runtime, namespace)

@@ -1,14 +1,16 @@
 """Manual failover when Patroni elects no primary: compare the WAL positions, then call its `/failover`."""
 
 import http.client
+from collections.abc import Collection
 
 from kbpg.cluster.node_progress import poll_while_advancing
+from kbpg.cluster.outage.permit import Permit, Promote, Resume
 from kbpg.cluster.outage.reader import read_outage
-from kbpg.cluster.outage.refusals import why_not_fail_over
+from kbpg.cluster.outage.refusals import require_permit
 from kbpg.cluster.outage.state import Outage
 from kbpg.cluster.patroni_change import response_message, send_patroni_request
 from kbpg.cluster.replicas import recovery_state_fact
-from kbpg.common.errors import HostError, NotConverged, Refused
+from kbpg.common.errors import HostError, NotConverged
 from kbpg.engine.model import Runtime
 from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import NodeFact, member_name, read_nodes
@@ -39,46 +41,37 @@ def _await_lock_expiry(runtime: Runtime) -> None:
             return
 
 
-def require_may_fail_over(runtime: Runtime, outage: Outage, host: str, *, accept_loss: bool) -> None:
-    """Raises `Refused`."""
-    if outage.primaries:
-        role = "is the primary" if len(outage.primaries) == 1 else "are primaries"
-        message = f"cannot fail over: {' and '.join(outage.primaries)} {role}"
-        raise Refused(message, hint=_hint_for_running_primary(runtime, outage, host))
-    if refused := why_not_fail_over(outage, host, accept_loss=accept_loss):
-        raise refused
+def require_may_resume(runtime: Runtime, given_up: Collection[str] = ()) -> Permit:
+    """Raise `Refused` if Patroni could then discard commits, or promote a second primary."""
+    outage = read_outage(runtime)
+    if outage.is_paused and not outage.primaries:
+        outage = read_failover_state(runtime)
+    return require_permit(outage, Resume(), given_up)
 
 
-def _hint_for_running_primary(runtime: Runtime, outage: Outage, host: str) -> str:
-    fact = NodeFact(runtime.context.inventory.ports.patroni)
-    statuses = [runtime.facts.get_or_none(fact, name) for name in outage.primaries]
-    if not all(status and status.is_primary for status in statuses):
-        return f"if it must not be the primary, stop its {PATRONI} container first"
-    if any(status and status.progress.blocks_writes for status in statuses):
-        return "it is stalled: use kbpg failover fence"
-    return "kbpg status" if host in outage.primaries else f"kbpg switchover --to {host}"
+def fail_over(runtime: Runtime, outage: Outage, action: Promote, permit: Permit) -> int:
+    """Promote the node and return its new timeline. `outage` and `permit` are what the user has been shown.
 
-
-def fail_over(runtime: Runtime, outage: Outage, host: str, *, accept_loss: bool) -> int:
-    """Promote `host` and return its new timeline.
-
-    Raises `Refused` if the earlier or the current state forbids it, or if data could be lost without `accept_loss`;
-    `HostError` if Patroni rejects it; and `NotConverged` on timeout.
+    Raises `Refused` if the current state forbids it or puts further nodes at risk, `HostError` if Patroni rejects it,
+    and `NotConverged` on timeout.
     """
-    require_may_fail_over(runtime, outage, host, accept_loss=accept_loss)
     # A primary may have appeared while the positions were read. Patroni would not catch that: it checks whether a
     # candidate is synchronous only for a switchover, and checks the current leader only if the request names one
     # (`is_failover_possible`, patroni/api.py).
     positions = {node.name: node.position or node.problem for node in outage.nodes}
-    require_may_fail_over(runtime, read_outage(runtime, positions), host, accept_loss=accept_loss)
-    runtime.report(f"promoting {host} at {outage.node(host).position}")
+    current = require_permit(read_outage(runtime, positions), action, permit.at_risk)
+    runtime.report(f"promoting {action.node} at {outage.node(action.node).position}")
+    request_promotion(runtime, current)
+    return await_promotion(runtime, action.node)
+
+
+def request_promotion(runtime: Runtime, permit: Permit) -> None:
+    """Send kbpg's only `/failover` request. Raises `HostError`.
+
+    An inconclusive response is no error: the caller polls the outcome.
+    """
+    host = permit.node
     member = member_name(runtime.facts, NodeFact(runtime.context.inventory.ports.patroni), host)
-    _request_failover(runtime, host, member)
-    return await_promotion(runtime, host)
-
-
-def _request_failover(runtime: Runtime, host: str, member: str) -> None:
-    """Send the request to Patroni on `host`. An inconclusive response is no error: the caller polls the outcome."""
     try:
         answer = send_patroni_request(
             runtime.context, runtime.hosts[host], "POST", "/failover", {"candidate": member}, RESPONSE_TIMEOUT

@@ -4,10 +4,14 @@ The request goes through a replica, because a hung disk may block SSH logins and
 replica is promoted before the leader lock has been released or has expired.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from kbpg.cluster.node_progress import NodeProgress
+from kbpg.cluster.outage.permit import Fence, Promote
+from kbpg.cluster.outage.reader import OutageReader, unreachable_hosts
+from kbpg.cluster.outage.refusals import require_permit
+from kbpg.cluster.outage.state import most_advanced
 from kbpg.cluster.switchover import write_directly
 from kbpg.common.errors import HostError, NotConverged, Refused
 from kbpg.common.local import load_host_script
@@ -21,9 +25,7 @@ from kbpg.services.patroni import (
     Member,
     NodeFact,
     NodeStatus,
-    synchronous_node_count,
 )
-from kbpg.steps.resources.wal_position import most_advanced_host
 
 _KILL = (
     'pid=$(timeout 10 docker inspect -f "{{.State.Pid}}" "$1") && { [ "$pid" = 0 ] || kill -KILL "$pid"; }'
@@ -33,11 +35,11 @@ _KILL = (
 
 @dataclass(frozen=True)
 class FencePlan:
-    """`loss` is why acknowledged commits may be lost, or "". With `manual`, Patroni would elect no replica."""
+    """The user gives up the commits of the nodes `at_risk`. With `manual`, Patroni would elect no replica."""
 
     primary: str
     replicas: tuple[str, ...]
-    loss: str
+    at_risk: tuple[str, ...]
     manual: bool
 
 
@@ -58,9 +60,9 @@ def _lock_holders(views: Mapping[str, Mapping[str, Member]]) -> set[str]:
     return {name for view in views.values() for name, member in view.items() if member.role in LEADER_ROLES}
 
 
-def plan_fencing(runtime: Runtime) -> FencePlan:
-    """Changes nothing. Raises `Refused`."""
-    (nodes, views) = _read_nodes(runtime)
+def plan_fencing(runtime: Runtime, given_up: Collection[str] = ()) -> FencePlan:
+    """Changes nothing, and queries only Patroni, because a shell on the primary's host may hang. Raises `Refused`."""
+    nodes, views = _read_nodes(runtime)
     names = runtime.context.topology.voters
     paused = any(node.paused for node in nodes.values())
     holders = _lock_holders(views)
@@ -71,27 +73,16 @@ def plan_fencing(runtime: Runtime) -> FencePlan:
     if len(holders) != 1 or not holders <= set(names):
         raise Refused("cannot fence: the nodes do not report one primary", hint="kbpg diagnose")
     (primary,) = holders
-    running = [name for name, node in nodes.items() if name != primary and node.is_running]
-    replicas = tuple(name for name in running if not nodes[name].progress.blocks_writes)
-    if not replicas:
-        raise Refused(f"cannot fence {primary}: no replica can take over", hint="kbpg diagnose")
-    if not runtime.context.inventory.has_synchronous_standby:
-        return FencePlan(primary, replicas, "replication is asynchronous", paused)
-    standbys = {name for name, member in views[replicas[0]].items() if member.role.endswith("_standby")}
-    # A paused Patroni does not check the quorum itself, and the view omits members whose key has expired
-    unknown = (set(names) - {primary} if paused else standbys) - set(running)
-    if len(unknown) >= synchronous_node_count(len(names)):
-        return FencePlan(
-            primary, replicas, f"{', '.join(sorted(unknown))} may have commits that the others lack", True
-        )
-    if not standbys & set(running):
-        return FencePlan(primary, replicas, "no running replica is a synchronous standby", True)
-    return FencePlan(primary, replicas, "", paused)
+    outage = OutageReader(runtime.context, runtime.facts, unreachable_hosts(runtime)).read()
+    permit = require_permit(outage, Fence(primary), given_up)
+    lacks_quorum = bool(permit.at_risk) and runtime.context.inventory.has_synchronous_standby
+    return FencePlan(primary, permit.candidates, permit.at_risk, manual=paused or lacks_quorum)
 
 
 def request_fencing(runtime: Runtime, plan: FencePlan) -> bool:
     """Return whether the primary's Patroni has fenced it. Raises `Refused` if the cluster has changed."""
-    if (now := plan_fencing(runtime)).primary != plan.primary or now.loss not in ("", plan.loss):
+    now = plan_fencing(runtime, given_up=runtime.context.db_names)
+    if now.primary != plan.primary or not set(now.at_risk) <= set(plan.at_risk):
         raise Refused("nothing was changed: the cluster's state has just changed", hint="kbpg status")
     inventory = runtime.context.inventory
     address = f"{inventory.host(plan.primary).address}:{inventory.ports.patroni}"
@@ -115,6 +106,14 @@ def _await_release(runtime: Runtime, primary: str, seconds: float) -> bool:
     return False
 
 
+def _promote_replica(runtime: Runtime, plan: FencePlan) -> None:
+    """Only now is the /sync key final. It may put nodes at risk that the user has not given up."""
+    outage = read_failover_state(runtime)
+    best = most_advanced([outage.node(name) for name in plan.replicas])
+    action = Promote(best.name if best else plan.replicas[0], fenced=plan.primary)
+    fail_over(runtime, outage, action, require_permit(outage, action, plan.at_risk))
+
+
 def await_successor(runtime: Runtime, plan: FencePlan) -> str:
     """Return the new primary once it has committed a write. Raises `KbpgError`."""
     seconds = runtime.context.inventory.timers.ttl + PROMOTION_TIMEOUT
@@ -123,12 +122,7 @@ def await_successor(runtime: Runtime, plan: FencePlan) -> str:
         and _await_release(runtime, plan.primary, seconds)
         and not _lock_holders(_read_nodes(runtime)[1])
     ):
-        outage = read_failover_state(runtime)
-        ranked = {name: position for name in plan.replicas if (position := outage.node(name).position)}
-        best = most_advanced_host(ranked) or plan.replicas[0]
-        # The plan has accounted for the nodes that cannot be read
-        accept_loss = bool(plan.loss) or not outage.nodes_ahead_of(outage.node(best))
-        fail_over(runtime, outage, best, accept_loss=accept_loss)
+        _promote_replica(runtime, plan)
     problem = "no replica was promoted"
     for _ in runtime.poll(over=NodeProgress(runtime, plan.replicas, seconds).has_stalled):
         for name in (name for name, node in _read_nodes(runtime)[0].items() if node.is_primary):

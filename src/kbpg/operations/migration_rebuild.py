@@ -7,9 +7,6 @@ an interrupted rebuild starts over.
 from dataclasses import replace
 
 from kbpg.cluster.consensus_members import read_consensus
-from kbpg.cluster.outage.reader import read_outage
-from kbpg.cluster.outage.refusals import why_not_rebuild
-from kbpg.cluster.outage.state import Outage
 from kbpg.common.errors import Refused
 from kbpg.common.local import format_kbpg_command
 from kbpg.common.parallel import parallel_map
@@ -57,15 +54,9 @@ class MigrationRebuild:
             raise Refused(
                 f"{refusal}: Docker on {unstoppable} is not responding", hint="fix it, or power the host off"
             )
-        self._require_missing_data_given_up(seen.outage)
+        # A host that looks empty is left out of the rebuild, but may only lack its volume
+        choose_first_primary(replace(self.new, hosts=self._runtime.hosts), self._given_up, stops_nodes=True)
         store_operations(self.new).require_can_be_emptied()
-        choose_first_primary(self.new, self._without)
-
-    def _require_missing_data_given_up(self, outage: Outage) -> None:
-        """A host that looks empty is left out, but may only lack its volume. A running primary is stopped too."""
-        nodes = read_outage(self._runtime).nodes
-        if refused := why_not_rebuild(replace(outage, nodes=nodes, primaries=()), self._given_up):
-            raise refused
 
     def run(self) -> str:
         """Return the primary. Raises `KbpgError`."""

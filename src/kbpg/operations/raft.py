@@ -7,7 +7,7 @@ next run can finish an interrupted one, based on the observed state and not on a
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any
 
@@ -16,6 +16,7 @@ import yaml
 from kbpg.cluster.consensus_members import read_consensus
 from kbpg.cluster.node_progress import poll_while_advancing
 from kbpg.cluster.outage import refusals
+from kbpg.cluster.outage.permit import ChooseFirstPrimary
 from kbpg.cluster.outage.reader import read_outage
 from kbpg.cluster.outage.state import Data, Outage
 from kbpg.cluster.patroni_change import ELECTION_TIMEOUT, await_stored_configuration, request_patroni_change
@@ -178,23 +179,35 @@ class BeforeRebuild:
         return tuple(name for name in empty if name in self.without and not self.recorded.get(name))
 
 
-def why_not_rebuild(seen: BeforeRebuild) -> Refused | None:
-    """The rebuild stops the primary too, so every node's data counts."""
+def require_may_rebuild(seen: BeforeRebuild) -> None:
+    """Raises `Refused`."""
     outage = seen.outage
     if not seen.started and (refused := refusals.why_store_needs_no_rebuild(outage)):
-        return refused
+        raise refused
     if why := _check_primaries(seen) or _check_nodes_can_be_stopped(seen) or _check_system_identifiers(seen):
-        return Refused(f"cannot rebuild Raft: {why}")
+        raise Refused(f"cannot rebuild Raft: {why}")
     if seen.only_joins_remain:
-        return refusals.why_not_rebuild(replace(outage, unseen_primary=None), seen.without)
-    outage = replace(outage, primaries=())
+        _require_missing_members_excluded(seen)
+        return
     stopped = [node.name for node in outage.nodes if node.can_be_started and node.name not in seen.without]
     if stopped and outage.needs_start_for_quorum and not seen.started:
         message = f"cannot rebuild Raft: the {PATRONI} container is not running on {', '.join(stopped)}"
-        return refusals.refusal(outage, message)
+        raise refusals.refusal(outage, message)
     if seen.seed_host is None:
-        return refusals.refusal(outage, "cannot rebuild Raft: no node has readable data")
-    return refusals.why_not_rebuild(outage, seen.without)
+        raise refusals.refusal(outage, "cannot rebuild Raft: no node has readable data")
+    refusals.require_permit(outage, ChooseFirstPrimary(stops_nodes=True), seen.without)
+
+
+def _require_missing_members_excluded(seen: BeforeRebuild) -> None:
+    """The primary has been chosen, but they would keep their old Raft state."""
+    unreachable = [node.name for node in seen.outage.voters if node.data is Data.UNREACHABLE]
+    missing = [name for name in (*unreachable, *seen.outage.lost_members) if name not in seen.without]
+    if missing:
+        options = " ".join(f"--without {name}" for name in (*seen.without, *missing))
+        raise Refused(
+            f"cannot finish the rebuild: {', '.join(missing)} is unreachable",
+            hint=f"bring it back, or power it off for good and run kbpg consensus rebuild {options}",
+        )
 
 
 def _check_primaries(seen: BeforeRebuild) -> str | None:
@@ -325,8 +338,7 @@ class Rebuild:
             record, left = facts.get_or_none(self._record, name), facts.get_or_none(note, name)
             recorded[name] = Ownership.from_record(record.text if record else None).system_identifier
             started = started or rebuild_start_time(left)
-        outage = read_outage(runtime, self._read_wal_positions(states))
-        outage = replace(outage, lost_members=(*outage.lost_members, *self._former_voters()))
+        outage = read_outage(runtime, self._read_wal_positions(states), self._former_voters())
         nodes = read_nodes(runtime, self.names)
         leaders = tuple(name for name, node in nodes.items() if node.is_primary)
         failsafe = any(nodes[name].failsafe for name in leaders)
@@ -429,15 +441,14 @@ class Rebuild:
         progress.record()
         progress.begin(RaftRebuildPhase.STOP_NODES, hosts=", ".join(self.names))
         parallel_map(partial(stop_patroni_container, runtime), [*filter(self._has_container, self.names)])
-        positions = self._read_wal_positions({})
-        outage = replace(read_outage(runtime, positions), primaries=(), unseen_primary=None)
-        most_advanced = outage.most_advanced_voter
-        refused = refusals.why_not_rebuild(outage, self._without)
-        if refused or most_advanced is None:
-            raise self._abort_rebuild(refused or Refused("no node has readable data"), before)
-        chosen = most_advanced.name
+        outage = read_outage(runtime, self._read_wal_positions({}))
+        try:
+            permit = refusals.require_permit(outage, ChooseFirstPrimary(), self._without)
+        except Refused as refused:
+            raise self._abort_rebuild(refused, before) from None
+        chosen = permit.node
         for node in outage.voters:
-            runtime.report(f"{node}{', the most advanced' if node is most_advanced else ''}")
+            runtime.report(f"{node}{', the most advanced' if node.name == chosen else ''}")
         progress.begin(RaftRebuildPhase.MOVE_ASIDE)
         for name in self._siblings:
             stop_patroni_container(runtime, name)
@@ -449,7 +460,7 @@ class Rebuild:
         self._write_patroni_config(
             chosen, config_without_partners(render_full_patroni_config(self._context, chosen))
         )
-        allow_first_primary(self._context, runtime.hosts[chosen])
+        allow_first_primary(runtime, permit)
         self._start_node(chosen)
         progress.begin(RaftRebuildPhase.AWAIT_PRIMARY)
         self._await_condition(

@@ -10,12 +10,16 @@ from dataclasses import dataclass, replace
 
 from kbpg.cluster.clone_size import require_disk_space
 from kbpg.cluster.node_progress import poll_while_advancing
+from kbpg.cluster.outage.permit import KeepPrimary, Permit
+from kbpg.cluster.outage.reader import read_outage
+from kbpg.cluster.outage.refusals import require_permit
 from kbpg.cluster.patroni_change import patch_dynamic_config, request_patroni_change
 from kbpg.cluster.replicas import ReplicaInspector
 from kbpg.common.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.common.local import load_host_script
 from kbpg.engine.model import Runtime
 from kbpg.operations import patroni_pause
+from kbpg.operations.failover import request_promotion
 from kbpg.operations.reinit import await_streaming
 from kbpg.operations.tablespaces import clear_tablespaces, read_tablespace_locations
 from kbpg.services.checkpointer import restart_patroni_container
@@ -42,6 +46,7 @@ class Resolution:
     primary: str
     branches: Mapping[str, Branch]
     replaced: tuple[str, ...]
+    at_risk: tuple[str, ...]
 
 
 def read_branches(runtime: Runtime) -> dict[str, Branch]:
@@ -53,23 +58,20 @@ def read_branches(runtime: Runtime) -> dict[str, Branch]:
 
 
 def plan_resolution(runtime: Runtime, primary: str) -> Resolution:
-    """Changes nothing. Raises `Refused`."""
+    """Return what the user has to confirm. Changes nothing. Raises `Refused`."""
     runtime.context.inventory.topology.require_promotable(primary)
     context = runtime.context
+    permit = require_permit(read_outage(runtime), KeepPrimary(primary), given_up=context.db_names)
     branches = read_branches(runtime)
     if primary not in branches or len(branches) < 2:
         raise Refused(
-            f"cannot demote the others: {primary} is not one of several primaries",
+            f"cannot demote the others: could not read the WAL of {primary} and of another primary",
             detail=[f"nodes known to accept writes: {', '.join(branches) or 'none'}"],
             hint="kbpg diagnose",
         )
     node = NodeFact(context.inventory.ports.patroni)
     names = [n for n in context.db_names if n in runtime.hosts]
     facts = runtime.refresh_facts(dict.fromkeys(names, (node,)))
-    if facts.get_or_none(node, primary) is None:
-        raise Refused(
-            f"cannot keep {primary} as the primary: its Patroni is not responding", hint="kbpg diagnose"
-        )
     staying = {primary, *streaming_replicas(facts, node, primary, names)}
     # The other primaries come last, so that an interrupted run can be repeated
     replaced = sorted((name for name in names if name not in staying), key=branches.__contains__)
@@ -83,11 +85,12 @@ def plan_resolution(runtime: Runtime, primary: str) -> Resolution:
                 f"cannot clone {primary} to {name}: {why}", hint="fix that, and run this command again"
             )
         require_disk_space(runtime, seen, keep=True, then="run this command again")
-    return Resolution(primary, branches, tuple(replaced))
+    return Resolution(primary, branches, tuple(replaced), permit.at_risk)
 
 
 def resolve(runtime: Runtime, plan: Resolution) -> dict[str, list[str]]:
     """Return the directories with the former data, by host. Raises `KbpgError`."""
+    permit = require_permit(read_outage(runtime), KeepPrimary(plan.primary), plan.at_risk)
     tablespaces = read_tablespace_locations(runtime, plan.primary)
     try:
         disconnected = _pause(runtime, plan)
@@ -96,7 +99,7 @@ def resolve(runtime: Runtime, plan: Resolution) -> dict[str, list[str]]:
             runtime.report(f"{name}: restarting Patroni, which has lost contact with the consensus store")
             _restart_patroni(runtime, name)
         _pass_abandoned_timelines(runtime, plan)
-        _await_leader_lock(runtime, plan.primary)
+        _await_leader_lock(runtime, permit)
     except KbpgError as error:
         error.detail = (*error.detail, "Patroni may still be paused, so that it rewinds no node")
         error.hint = "kbpg diagnose"
@@ -162,9 +165,10 @@ def _pass_abandoned_timelines(runtime: Runtime, plan: Resolution) -> None:
         )
 
 
-def _await_leader_lock(runtime: Runtime, primary: str) -> None:
+def _await_leader_lock(runtime: Runtime, permit: Permit) -> None:
     """A paused Patroni takes a free lock for a running primary, but neither starts nor promotes PostgreSQL."""
     context = runtime.context
+    primary = permit.node
     host = runtime.hosts[primary]
     node = NodeFact(context.inventory.ports.patroni)
     cluster = ClusterFact(context.inventory.ports.patroni)
@@ -181,7 +185,7 @@ def _await_leader_lock(runtime: Runtime, primary: str) -> None:
             if found.state == "stopped":
                 request_patroni_change(context, host, "POST", "/restart", {"timeout": TIMEOUT})
             elif found.is_running and not found.is_primary and not leaders:
-                request_patroni_change(context, host, "POST", "/failover", {"candidate": found.name})
+                request_promotion(runtime, permit)
     raise NotConverged(
         f"{primary} has not taken the leader lock", detail=read_log_tail(runtime, PATRONI, primary)
     )

@@ -8,7 +8,8 @@ later commits.
 from dataclasses import dataclass, replace
 
 from kbpg import steps
-from kbpg.cluster.outage.refusals import why_not_rebuild, why_store_needs_no_rebuild
+from kbpg.cluster.outage.permit import Permit
+from kbpg.cluster.outage.refusals import why_store_needs_no_rebuild
 from kbpg.cluster.patroni_change import await_stored_configuration
 from kbpg.common.errors import NotConverged
 from kbpg.common.phases import Progress
@@ -36,8 +37,12 @@ from kbpg.steps.resources.wal_position import read_hosts_without_data
 class RebuildPlan:
     """`reset`: the members are replaced, because they have no quorum."""
 
-    primary: str
+    permit: Permit
     reset: bool
+
+    @property
+    def primary(self) -> str:
+        return self.permit.node
 
 
 def has_lost_only_keys(runtime: Runtime) -> bool:
@@ -49,14 +54,14 @@ def has_lost_only_keys(runtime: Runtime) -> bool:
 def plan_rebuild(runtime: Runtime, without: tuple[str, ...], *, reset: bool) -> RebuildPlan:
     """Raises `Refused` if the store must not be rebuilt."""
     outage = Rebuild(runtime, without).read_state().outage
-    if refused := why_store_needs_no_rebuild(outage) or why_not_rebuild(outage, without):
+    if refused := why_store_needs_no_rebuild(outage):
         raise refused
     return RebuildPlan(choose_first_primary(runtime, without), reset)
 
 
 def rebuild(runtime: Runtime, plan: RebuildPlan) -> bool:
     """Return whether the chosen node is the primary now; False if its Patroni is stopped. Raises `KbpgError`."""
-    prepare_empty_store(runtime, plan.primary, reset=plan.reset)
+    prepare_empty_store(runtime, plan.permit, reset=plan.reset)
     progress = Progress(runtime.report)
     if plan.reset:
         progress.begin(StoreRebuildPhase.CREATE_MEMBERS)

@@ -108,8 +108,8 @@ def test_a_site_can_be_promoted_without_the_ca_key(member):
 
 def test_fencing_works_with_an_outdated_application_password(member, monkeypatch):
     supersede(member, "b")
-    plan = type("Plan", (), {"primary": "db-1", "loss": None})
-    monkeypatch.setattr("kbpg.cli.recovering.fence._plan", lambda *arguments: plan)
+    plan = type("Plan", (), {"primary": "db-1", "at_risk": ()})
+    monkeypatch.setattr("kbpg.cli.recovering.fence._plan", lambda *_, **__: plan)
     member.stop_at_session()
     output = member.kbpg("failover fence --yes", 1)
     assert OPENED in output

@@ -1,6 +1,7 @@
 """In every state of the nodes and the store, the advice is not refused, leads to a primary, and loses nothing.
 
 `World` is the truth, of which kbpg sees only a part. It models Patroni and the commands without using the verdict.
+test_outage_permit.py adds running primaries, timelines and partitions.
 """
 
 import itertools
@@ -10,6 +11,7 @@ from random import Random
 import pytest
 
 from kbpg.cluster.outage import refusals
+from kbpg.cluster.outage.permit import ChooseFirstPrimary, Denial, Promote, Resume, authorize
 from kbpg.cluster.outage.state import Data, Member, Node, Outage, Service, Store, SyncState, WalPosition
 from kbpg.cluster.outage.verdict import Command, Remedy, decide
 
@@ -79,6 +81,8 @@ class World:
         return Outage(
             tuple(map(node, self.hosts)),
             self.store,
+            has_store_in_patroni=self.is_raft,
+            has_read_disks=reads_disks,
             sync=self.sync if self.store is Store.WORKING and self.running else None,
             is_paused=self.is_paused,
             chosen=self.chosen,
@@ -87,12 +91,17 @@ class World:
 
     def refusal(self, command):
         seen = self.observe(reads_disks=True)
+        accepted = [each.name for each in self.hosts] if command.accepts_loss else ()
+
+        def denies(action, given_up=()):
+            return isinstance(authorize(seen, action, given_up), Denial)
+
         match command.action:
             case Remedy.FAIL_OVER:
-                return refusals.why_not_fail_over(seen, command.hosts[0], accept_loss=command.accepts_loss)
+                return denies(Promote(command.hosts[0]), accepted)
             case Remedy.REBUILD:
                 needless = refusals.why_store_needs_no_rebuild(seen)
-                return needless or refusals.why_not_rebuild(seen, command.hosts)
+                return needless or denies(ChooseFirstPrimary(self.is_raft), command.hosts)
             case Remedy.START:
                 names = command.hosts or [each.name for each in self.hosts]
                 is_empty = self.store in (Store.LOST, Store.NO_KEYS) and not self.chosen
@@ -101,11 +110,11 @@ class World:
                         refusals.why_not_start(seen, name) or not seen.node(name).is_readable
                         for name in names
                     )
-                    or (is_empty and refusals.why_not_rebuild(seen, ()))
+                    or (is_empty and denies(ChooseFirstPrimary()))
                     or (seen.is_paused and seen.can_resume)
                 )
             case Remedy.RESUME:
-                return self.store is not Store.WORKING
+                return self.store is not Store.WORKING or denies(Resume(), accepted)
             case Remedy.RECLAIM_SPACE:
                 return self.store is not Store.FULL
             case Remedy.RESTORE:

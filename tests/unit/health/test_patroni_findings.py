@@ -31,5 +31,6 @@ def test_the_remedy_promotes_the_node_with_the_later_timeline():
     scenario.change("db-2", scenario.ask.node, receiving=False, timeline=2, received_lsn=100)
     scenario.change("db-3", scenario.ask.node, receiving=False, timeline=2, received_lsn=200)
     finding = findings(scenario)["no-leader"]
-    assert finding.remedy.endswith("failover --to db-3 --yes")
+    assert finding.remedy.startswith("copy the data directory of db-1, whose WAL may have diverged")
+    assert finding.remedy.endswith("failover --to db-3 --accept-loss")
     assert waiting.later_timeline in finding.evidence[0]

@@ -3,12 +3,15 @@
 from unittest.mock import Mock
 
 import pytest
+from tests.fakes.outage_hosts import EMPTY, OutageHosts
+from tests.unit.inventory.test_node_roles import REPLICA, THREE, context_of, inventory
 
 from kbpg.capabilities.migration.operations import cutover
 from kbpg.capabilities.migration.services.state import CUTTING_OVER, RUNNING, Side, Upgrade
+from kbpg.cluster.outage.reader import UNREACHABLE
 from kbpg.common.errors import HostError, Refused
 from kbpg.common.phases import RecordedProgress
-from kbpg.services.missing_data import MissingData
+from kbpg.engine.transport.host import Output
 from kbpg.steps.resources.wal_position import WalPosition
 
 OPEN, CLOSED, DOWN = True, False, None
@@ -84,33 +87,32 @@ def test_an_unresponsive_replica_does_not_keep_the_old_cluster_paused(monkeypatc
 
 
 def undo_in_place(monkeypatch, positions, primary=None):
-    """Return the nodes that are promoted."""
-    sides, promoted = Mock(), []
+    """Return the nodes that are promoted. h4 is replica-only."""
+    cluster = OutageHosts(context_of(inventory(*THREE, REPLICA)))
+    cluster.set_positions(positions)
+    if primary:
+        cluster.set_status(primary, role="primary")
+    sides, promoted = Mock(serving=cluster.runtime()), []
     sides.state.lossy = True
-    sides.serving.hosts = {name: Mock() for name in positions}
-    sides.serving.context.topology.promotable = [name for name in positions if name != "reports"]
-    sides.serving.context.db_names = tuple(positions)
-    sides.serving.refresh_facts().get_or_none = lambda _, name: Mock(is_primary=name == primary)
     for name in ("route_to", "require_writes_through_proxies", "patroni_pause"):
         monkeypatch.setattr(cutover, name, Mock())
-    monkeypatch.setattr(cutover, "read_wal_positions", lambda _: positions)
-    monkeypatch.setattr(cutover, "member_name", lambda facts, node, name: name)
-    monkeypatch.setattr(
-        cutover, "request_patroni_change", lambda *call: promoted.append(call[-1]["candidate"])
-    )
+    monkeypatch.setattr(cutover, "read_wal_positions", lambda _: cluster.positions)
+    monkeypatch.setattr(cutover, "request_promotion", lambda _, permit: promoted.append(permit.node))
+    for host in sides.serving.hosts.values():
+        host.programs["docker"] = lambda *_: Output(0, "")
     cutover.resume_old_cluster(sides)
     return promoted
 
 
-@pytest.mark.parametrize(("primary", "promoted"), [(None, ["db-2"]), ("db-1", [])])
+@pytest.mark.parametrize(("primary", "promoted"), [(None, ["h2"]), ("h1", [])])
 def test_an_undo_in_place_promotes_the_most_advanced_replica_unless_there_is_a_primary(
     primary, promoted, monkeypatch
 ):
-    positions = {"db-1": WalPosition(1, 100), "db-2": WalPosition(1, 200), "reports": WalPosition(1, 300)}
+    positions = {"h2": WalPosition(4, 600, "7"), "h4": WalPosition(4, 700, "7")}
     assert undo_in_place(monkeypatch, positions, primary) == promoted
 
 
-@pytest.mark.parametrize("unknown", ["host is unreachable", MissingData("empty")])
+@pytest.mark.parametrize("unknown", [UNREACHABLE, EMPTY])
 def test_an_undo_in_place_promotes_no_replica_while_another_may_be_ahead(monkeypatch, unknown):
-    with pytest.raises(Refused, match="latest commits"):
-        undo_in_place(monkeypatch, {"db-1": WalPosition(1, 100), "db-2": unknown})
+    with pytest.raises(Refused, match="h2 may have commits that h1 lacks"):
+        undo_in_place(monkeypatch, {"h2": unknown})

@@ -8,6 +8,8 @@ from tests.fakes.outage_hosts import OutageHosts
 from tests.fakes.patroni_server import Served, served
 from tests.unit.operations.test_leaderless import without_primary
 
+from kbpg.cluster.outage.permit import Promote
+from kbpg.cluster.outage.refusals import require_permit
 from kbpg.cluster.outage.state import Outage
 from kbpg.common.errors import HostError, NotConverged, Refused
 from kbpg.engine.transport.host import Output
@@ -19,19 +21,24 @@ def cluster() -> OutageHosts:
     return without_primary()
 
 
+def fail_over(runtime, earlier: Outage, host: str, *, accept_loss: bool) -> int:
+    permit = require_permit(earlier, Promote(host), runtime.context.db_names if accept_loss else ())
+    return failover.fail_over(runtime, earlier, Promote(host), permit)
+
+
 def assert_refused(
     cluster: OutageHosts, earlier: Outage, message: str, host: str = "db-2", *, accept_loss: bool = False
 ) -> None:
     patroni = Served({})
     with served(patroni) as hosts, pytest.raises(Refused, match=message):
-        failover.fail_over(cluster.runtime(hosts), earlier, host, accept_loss=accept_loss)
+        fail_over(cluster.runtime(hosts), earlier, host, accept_loss=accept_loss)
     assert patroni.asked == []
 
 
 def promote(cluster: OutageHosts, patroni: Served) -> int:
     with served(patroni) as hosts:
         hosts["db-2"].programs["docker"] = lambda host, argv, stdin: Output(0, "", "FATAL: no WAL\n")
-        return failover.fail_over(cluster.runtime(hosts), cluster.read(), "db-2", accept_loss=False)
+        return fail_over(cluster.runtime(hosts), cluster.read(), "db-2", accept_loss=False)
 
 
 def test_failover_with_data_loss_is_refused(cluster: OutageHosts) -> None:
@@ -62,6 +69,13 @@ def test_sync_key_changed_since_the_first_check_needs_consent(cluster: OutageHos
     earlier = cluster.read()
     cluster.report_sync("db-1", 0, "db-2", "db-3")
     assert_refused(cluster, earlier, "db-1 may have commits that db-2 lacks")
+
+
+def test_consent_covers_only_the_nodes_that_were_shown(cluster: OutageHosts) -> None:
+    cluster.disconnect("db-1")
+    earlier = cluster.read()
+    cluster.disconnect("db-3")
+    assert_refused(cluster, earlier, "fail over: db-3 may have commits that db-2 lacks", accept_loss=True)
 
 
 @pytest.mark.parametrize("has_living_holder", [False, True])

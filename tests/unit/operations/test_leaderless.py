@@ -6,11 +6,12 @@ from tests.unit.inventory.test_node_roles import REPLICA, THREE, context_of, inv
 
 from kbpg.cli.console import to_plain_text
 from kbpg.cli.operating.operate import describe_certain_loss, format_data_loss
+from kbpg.cluster.outage.permit import Promote
 from kbpg.cluster.outage.reader import UNREACHABLE
-from kbpg.cluster.outage.refusals import why_not_fail_over
+from kbpg.cluster.outage.refusals import require_permit
 from kbpg.cluster.outage.state import WalPosition
 from kbpg.common.errors import Refused
-from kbpg.operations.failover import require_may_fail_over
+from kbpg.common.wal import Fork, History
 from kbpg.services.patroni import ProbeReport
 from kbpg.steps.resources.wal_position import NO_DATA
 
@@ -29,10 +30,8 @@ def cluster() -> OutageHosts:
 
 
 def refusal(cluster: OutageHosts, host: str = "db-2", *, accept_loss: bool = False) -> Refused | None:
-    runtime = cluster.runtime()
-    runtime.refresh_facts(dict.fromkeys(runtime.hosts, ()))
     try:
-        require_may_fail_over(runtime, cluster.read(), host, accept_loss=accept_loss)
+        require_permit(cluster.read(), Promote(host), cluster.context.db_names if accept_loss else ())
     except Refused as error:
         return error
     return None
@@ -52,7 +51,9 @@ def certain_loss(cluster: OutageHosts, host: str = "db-2") -> list[str]:
 
 def loss_report(cluster: OutageHosts, host: str = "db-2") -> list[str]:
     outage = cluster.read()
-    return to_plain_text(format_data_loss(outage, outage.node(host))).splitlines()
+    return to_plain_text(
+        format_data_loss(outage, require_permit(outage, Promote(host), cluster.context.db_names))
+    ).splitlines()
 
 
 def test_most_advanced_replica_can_be_promoted_without_data_loss(cluster: OutageHosts) -> None:
@@ -160,10 +161,35 @@ def test_a_better_candidate_is_not_called_safe_if_it_needs_consent_too(cluster: 
     assert "bring db-1 back" in hint
 
 
-def test_wal_on_an_older_timeline_is_not_data_loss(cluster: OutageHosts) -> None:
-    cluster.set_positions({"db-1": WalPosition(3, 9000, "7")})
-    assert certain_loss(cluster) == []
+def fork_at(cluster: OutageHosts, lsn: int) -> None:
+    """db-1 is still on timeline 3, at 300. The others have left it at `lsn`."""
+    later = WalPosition(4, 250 if lsn < 250 else 500, "7", history=History(4, (Fork(3, lsn),)))
+    cluster.set_positions({"db-1": WalPosition(3, 300, "7"), "db-2": later, "db-3": later})
+
+
+def test_an_older_timeline_that_ends_at_the_fork_is_not_data_loss(cluster: OutageHosts) -> None:
+    fork_at(cluster, 300)
     assert refusal(cluster) is None
+    assert loss_report(cluster) == ["no data loss: no node has more WAL than db-2"]
+
+
+@pytest.mark.parametrize("lsn", [200, 299], ids=["the later timeline has a lower LSN", "a higher one"])
+def test_an_older_timeline_that_ran_past_the_fork_needs_consent_or_the_sync_key(cluster, lsn) -> None:
+    fork_at(cluster, lsn)
+    assert refusal(cluster).message == "cannot fail over: db-1 may have commits that db-2 lacks"
+    assert loss_report(cluster) == ["possible data loss: commits that only db-1 has"]
+    cluster.report_sync("db-1", 0, "db-2", "db-3")
+    assert refusal(cluster) is not None
+    cluster.report_sync("db-2 db-3", 0, "db-2", "db-3")
+    assert loss_report(cluster) == [
+        "no data loss: Patroni's /sync key shows that db-2 has every synchronous commit"
+    ]
+
+
+def test_two_timelines_with_the_same_number_have_diverged(cluster: OutageHosts) -> None:
+    fork_at(cluster, 300)
+    cluster.set_positions({"db-3": WalPosition(4, 400, "7", history=History(4, (Fork(3, 280),)))})
+    assert refusal(cluster).message == "cannot fail over: db-3 may have commits that db-2 lacks"
 
 
 @pytest.mark.parametrize(
@@ -235,5 +261,4 @@ def test_the_refusal_has_the_mount_command(cluster: OutageHosts, candidate: str)
 
 def test_the_data_of_two_clusters_is_refused(cluster: OutageHosts) -> None:
     cluster.set_positions({"db-3": WalPosition(9, 900, "8")})
-    refused = why_not_fail_over(cluster.read(), "db-2", accept_loss=True)
-    assert refused.message == "cannot fail over: the nodes have the data of different clusters"
+    assert refused(cluster)[0] == "cannot fail over: the nodes have the data of different clusters"

@@ -4,13 +4,13 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context, looking
 
+from kbpg.cluster.outage.state import Data, Node, most_advanced
 from kbpg.engine.transport.host import Output
 from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.layout import host_paths
 from kbpg.services.missing_data import MissingData
 from kbpg.steps.resources.wal_position import (
     WalPosition,
-    most_advanced_host,
     parse_wal_position,
     read_wal_positions,
 )
@@ -117,7 +117,17 @@ def test_incomplete_output_is_rejected(text: str) -> None:
     ],
 )
 def test_the_most_advanced_node(positions: dict[str, WalPosition | str], chosen: str | None) -> None:
-    assert most_advanced_host(positions) == chosen
+    known = {name: each if isinstance(each, WalPosition) else None for name, each in positions.items()}
+    best = most_advanced([Node(name, Data.READABLE, position=each) for name, each in known.items()])
+    assert (best and best.name) == chosen
+
+
+@pytest.mark.parametrize(("timeline", "is_known"), [("00000002", True), ("00000001", False)])
+def test_the_history_of_the_positions_timeline_is_read(timeline: str, is_known: bool) -> None:
+    lines = f"kbpg-history {timeline} 1\t0/5000000\tbefore 2027-01-01 10:00\nkbpg-history {timeline} \n"
+    position = parse_wal_position(control(dump=lines))
+    assert position.contains(WalPosition(1, 0x5000000)) is is_known
+    assert not position.contains(WalPosition(1, 0x5000001))
 
 
 def test_position_is_formatted_as_an_lsn() -> None:

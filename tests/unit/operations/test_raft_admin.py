@@ -12,12 +12,13 @@ from tests.fakes.small_cluster import DATABASES, context
 from kbpg.cluster.outage.reader import UNREACHABLE
 from kbpg.cluster.outage.state import WalPosition
 from kbpg.cluster.replicas import why_not_stop_patroni
+from kbpg.common.errors import Refused
 from kbpg.operations.raft import (
     BeforeRebuild,
     Rebuild,
     config_without_partners,
     render_full_patroni_config,
-    why_not_rebuild,
+    require_may_rebuild,
 )
 from kbpg.services.consensus import member_addresses
 from kbpg.services.quorum import Consensus, ConsensusMember
@@ -139,6 +140,14 @@ def cluster(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> OutageHosts:
     fake.lose_quorum()
     monkeypatch.setattr("kbpg.operations.raft.read_wal_position", lambda _, host: fake.positions[host.name])
     return fake
+
+
+def why_not_rebuild(seen: BeforeRebuild) -> Refused | None:
+    try:
+        require_may_rebuild(seen)
+    except Refused as error:
+        return error
+    return None
 
 
 def read_state(cluster: OutageHosts, *without: str, started: str = "") -> BeforeRebuild:

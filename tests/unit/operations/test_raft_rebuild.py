@@ -14,6 +14,7 @@ from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context
+from tests.unit.operations.test_raft_admin import why_not_rebuild
 
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.console import to_plain_text
@@ -32,7 +33,6 @@ from kbpg.operations.raft import (
     RaftRebuildPhase,
     Rebuild,
     render_full_patroni_config,
-    why_not_rebuild,
 )
 from kbpg.services.consensus import member_addresses
 from kbpg.services.data_directory import DataFact, DataState
@@ -321,13 +321,13 @@ def test_node_with_missing_data_must_be_given_up(cluster: Cluster, has_files: bo
     cluster.recorded = tuple(name for name in DATABASES if has_files or name != "db-2")
     cluster.data["db-2"] = DataState(PATHS.pgdata, present=False)
     cluster.hosts["db-2"].containers["patroni"]["State"]["Status"] = "exited"
-    assert raft.why_not_rebuild(Rebuild(cluster.runtime()).read_state()).hint.endswith(
+    assert why_not_rebuild(Rebuild(cluster.runtime()).read_state()).hint.endswith(
         "kbpg consensus rebuild --without db-2"
     )
 
     rebuild = Rebuild(cluster.runtime(), ("db-2",))
     before = rebuild.read_state()
-    assert raft.why_not_rebuild(before) is None
+    assert why_not_rebuild(before) is None
     assert rebuild.run(before) == "db-3"
     assert cluster.joined == ["db-1"]
     assert ("db-2", "docker stop") in cluster.journal

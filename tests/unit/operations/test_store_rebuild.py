@@ -153,6 +153,21 @@ def test_an_excluded_host_that_is_still_up_prevents_the_rebuild(outage):
         store_operations(outage.runtime()).plan_rebuild(("db-1",))
 
 
+@pytest.mark.parametrize("sender", ["192.0.2.1", None])
+def test_no_rebuild_while_replicas_stream_from_a_hung_primary(outage, sender):
+    outage.hang_patroni("db-1")
+    outage.stream("db-2", sender)
+    with pytest.raises(Refused, match="db-2 is streaming from a primary that is not responding") as caught:
+        store_operations(outage.runtime()).plan_rebuild(DATABASES)
+    assert "kill its patroni container" in caught.value.hint
+
+
+@pytest.mark.parametrize("sender", ["192.0.2.1", None])
+def test_replicas_that_stream_from_a_demoted_primary_do_not_prevent_the_rebuild(outage, sender):
+    outage.stream("db-2", sender)
+    assert store_operations(outage.runtime()).plan_rebuild(()).primary == "db-1"
+
+
 def test_the_only_node_with_data_needs_no_readable_position(outage):
     outage.set_positions({"db-1": EMPTY, "db-2": EMPTY, "db-3": "could not read its WAL position: timed out"})
     assert store_operations(outage.runtime()).plan_rebuild(("db-1", "db-2")).primary == "db-3"

@@ -8,6 +8,7 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.outage_hosts import UNMOUNTED, OutageHosts
 from tests.fakes.small_cluster import DATABASES, context, hosts, knowing, looking
 
+from kbpg.cluster.outage.permit import Permit
 from kbpg.cluster.outage.state import WalPosition
 from kbpg.common.errors import Refused
 from kbpg.engine.context import SiblingCluster
@@ -113,6 +114,11 @@ def test_a_choice_counts_only_for_its_cluster_and_without_old_members(states, ch
     assert (resource.have(facts) == resource.want(facts)) is converged
 
 
+@pytest.fixture
+def equal_positions(monkeypatch):
+    monkeypatch.setattr(first_primary, "read_wal_positions", lambda _: dict.fromkeys(DATABASES, AHEAD))
+
+
 def fix(states, limit=DATABASES):
     """Apply the resource while db-2 runs as the primary, and return the hosts that may take the lock."""
     limited = ETCD.limited_to(limit)
@@ -124,14 +130,16 @@ def fix(states, limit=DATABASES):
     return [name for name, host in connected.items() if CHOICE_FILE in host.files]
 
 
+@pytest.mark.usefixtures("equal_positions")
 @pytest.mark.parametrize(("states", "limit"), [("empty empty empty", "db-1"), ("lost stopped lost", "db-2")])
 def test_a_limit_must_include_the_chosen_node_and_every_member_to_reset(states, limit):
     with pytest.raises(Refused, match="db-2 must be the primary"):
         fix(states, [limit])
 
 
-def test_only_a_reset_needs_every_host():
-    assert fix("down empty empty", ["db-2"]) == ["db-2"]
+@pytest.mark.usefixtures("equal_positions")
+def test_every_host_must_be_reachable_but_not_within_the_limit():
+    assert fix("empty empty empty", ["db-2"]) == ["db-2"]
     with pytest.raises(Refused, match="db-1 may have commits") as caught:
         fix("down lost lost")
     assert caught.value.hint.startswith("bring db-1 back")
@@ -140,26 +148,30 @@ def test_only_a_reset_needs_every_host():
 
 @pytest.fixture
 def choose(monkeypatch):
-    def run(*positions, primaries=(), without=(), writable=()):
+    def run(*positions, primaries=(), without=(), writable=(), followers=()):
         cluster = OutageHosts()
         cluster.set_members(has_keys=False)
         cluster.set_positions(dict(zip(DATABASES, positions, strict=True)))
         for name in primaries:
             cluster.set_status(name, role="primary")
+        for name in followers:
+            cluster.stream(name, f"192.0.2.{(*primaries, *writable)[0][-1]}")
         for name in writable:
             cluster.hang_patroni(name)
             cluster.accept_writes(name)
         monkeypatch.setattr(first_primary, "read_wal_positions", lambda runtime: cluster.positions)
-        return first_primary.choose_first_primary(cluster.runtime(), without)
+        return first_primary.choose_first_primary(cluster.runtime(), without).node
 
     return run
 
 
 def test_the_running_primary_or_the_most_advanced_node_is_chosen(choose):
-    assert choose(BEHIND, DOWN, BEHIND, primaries=["db-3"]) == "db-3"
+    assert choose(AHEAD, BEHIND, BEHIND, primaries=["db-3"]) == "db-3"
+    assert choose(BEHIND, UNMOUNTED, BEHIND, primaries=["db-3"], followers=["db-1"]) == "db-3"
+    assert choose(*[WalPosition(4, 9, "7")] * 2, "could not read", primaries=["db-3"]) == "db-3"
     assert choose(BEHIND, AHEAD, NO_DATA) == "db-2"
     assert choose(NO_DATA, "could not read", NO_DATA) == "db-2"
-    assert choose(WalPosition(1, 99, "7", was_primary=True), BEHIND, AHEAD) == "db-3"
+    assert choose(WalPosition(1, 99, "7", was_primary=True), BEHIND, AHEAD, without=["db-1"]) == "db-3"
     assert choose(AHEAD, replace(AHEAD, was_primary=True), AHEAD) == "db-2"
     assert choose(BEHIND, DOWN, AHEAD, without=["db-2"]) == "db-3"
 
@@ -170,8 +182,11 @@ def test_the_running_primary_or_the_most_advanced_node_is_chosen(choose):
         ((BEHIND, DOWN, AHEAD), (), "db-2 may have commits"),
         ((UNMOUNTED, UNMOUNTED, BEHIND), (), "db-1, db-2 may have commits"),
         ((BEHIND, AHEAD, "could not read"), (), "db-3 may have commits"),
-        ((BEHIND, BEHIND, WalPosition(9, 9, "8")), (), "different system identifiers"),
-        ((AHEAD,) * 3, ("db-1", "db-2"), "both running as the primary"),
+        ((BEHIND, BEHIND, WalPosition(9, 9, "8")), (), "different clusters"),
+        ((AHEAD,) * 3, ("db-1", "db-2"), "db-1 and db-2 are primaries"),
+        ((BEHIND, DOWN, BEHIND), ("db-3",), "db-2 may have commits"),
+        ((UNMOUNTED, UNMOUNTED, BEHIND), ("db-3",), "db-1, db-2 may have commits"),
+        ((WalPosition(1, 99, "7"), BEHIND, AHEAD), (), "db-1 may have commits"),
     ],
 )
 def test_no_node_is_chosen_if_another_may_be_ahead(choose, positions, primaries, message):
@@ -192,13 +207,17 @@ def test_no_empty_node_is_chosen_if_another_may_have_data(choose, positions, adv
     assert caught.value.hint.startswith(advice)
 
 
-@pytest.mark.parametrize(
-    ("positions", "at_risk"),
-    [(("could not read", BEHIND, AHEAD), "db-1"), ((AHEAD, UNMOUNTED, BEHIND), "db-2")],
-)
-def test_a_writable_node_without_patroni_does_not_replace_consent(choose, positions, at_risk):
-    with pytest.raises(Refused, match=f"{at_risk} may have commits"):
-        choose(*positions, writable=["db-1"])
+def test_a_running_primary_is_not_chosen_over_replicas_on_a_later_timeline(choose):
+    positions = WalPosition(4, 900, "7"), WalPosition(5, 600, "7"), WalPosition(5, 600, "7")
+    with pytest.raises(Refused, match="db-2, db-3 may have commits") as caught:
+        choose(*positions, primaries=["db-1"])
+    assert caught.value.hint.startswith("stop the patroni container on db-1, whose timeline is older")
+    assert choose(*positions, primaries=["db-1"], without=["db-2", "db-3"]) == "db-1"
+
+
+def test_no_consent_chooses_a_node_next_to_a_primary_without_patroni(choose):
+    with pytest.raises(Refused, match="db-1 accepts writes, but its Patroni is not responding"):
+        choose(BEHIND, AHEAD, AHEAD, writable=["db-1"], without=DATABASES)
 
 
 def test_missing_data_is_given_up_by_the_printed_options(choose):
@@ -209,16 +228,18 @@ def test_missing_data_is_given_up_by_the_printed_options(choose):
     assert caught.value.hint.endswith("kbpg consensus rebuild --without db-1 --without db-2")
     assert choose(UNMOUNTED, UNMOUNTED, BEHIND, without=["db-1", "db-2"]) == "db-3"
     assert choose(UNMOUNTED, UNMOUNTED, "could not read", without=["db-1", "db-2"]) == "db-3"
-    assert choose(UNMOUNTED, UNMOUNTED, BEHIND, primaries=["db-3"]) == "db-3"
     with pytest.raises(Refused, match="no node has readable data"):
         choose(UNMOUNTED, UNMOUNTED, UNMOUNTED, without=DATABASES)
 
 
+@pytest.mark.usefixtures("equal_positions")
 def test_no_node_is_chosen_while_the_inventory_lacks_a_db_host():
     def choose_with(hba_rule):
         config = FileState("0:0", 0o600, "", f"scope: {ETCD.inventory.cluster.name}\n{hba_rule}")
         known = {"db-1": {NODE: PRIMARY, patroni_config_fact(ETCD).key: config}}
-        return first_primary.choose_first_primary(looking(hosts(), ETCD, lambda name: known.get(name, {})))
+        return first_primary.choose_first_primary(
+            looking(hosts(), ETCD, lambda name: known.get(name, {}))
+        ).node
 
     assert choose_with("host all replicator,rewind_user 192.0.2.99/32 reject") == "db-1"  # a former proxy
     with pytest.raises(Refused, match=r"the inventory lacks the db host 192\.0\.2\.99"):
@@ -241,7 +262,7 @@ def test_patroni_is_stopped_only_for_a_reset_of_its_raft_log(reset, sibling, sta
     host.programs["test"] = lambda host, argv, _: Output(int(argv[1] not in host.directories), "")
     host.containers["patroni"] = {"State": {"Status": "running"}, "Config": {"Cmd": ["guard.py"]}}
     runtime = looking({"db-1": host}, given, lambda _: {DB_CONTAINERS.key: host.containers})
-    first_primary.prepare_empty_store(runtime, "db-1", reset=reset)
+    first_primary.prepare_empty_store(runtime, Permit(("db-1",)), reset=reset)
     assert host.containers["patroni"]["State"]["Status"] == status
 
 

@@ -18,7 +18,7 @@ from kbpg.cli.options import (
     single_host_name,
     split_host_names,
 )
-from kbpg.cli.recovering.fence import FENCE_AND_SWITCH_NEEDS, FENCE_NEEDS, fence_primary
+from kbpg.cli.recovering.fence import FENCE_AND_SWITCH_NEEDS, FENCE_NEEDS, fence_primary, format_possible_loss
 from kbpg.cli.session import Session
 from kbpg.cli.session_setup import (
     confirm_switchover,
@@ -27,6 +27,8 @@ from kbpg.cli.session_setup import (
 from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.client_pause import PauseOptions
 from kbpg.cluster.disruption import require_node_returns
+from kbpg.cluster.outage.permit import Permit, Promote
+from kbpg.cluster.outage.refusals import require_permit
 from kbpg.cluster.outage.state import Node, Outage
 from kbpg.cluster.patroni_change import require_movable_lock
 from kbpg.cluster.replica_drain import draining_replica
@@ -43,7 +45,7 @@ from kbpg.engine.transport.options import SHORT_DEADLINE
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.operations import patroni_pause, split_brain
-from kbpg.operations.failover import fail_over, read_failover_state, require_may_fail_over
+from kbpg.operations.failover import fail_over, read_failover_state, require_may_resume
 from kbpg.operations.hooks import OperationHooks
 from kbpg.operations.reinit import reinitialize
 from kbpg.operations.restart import RestartResult, restart_nodes
@@ -150,17 +152,16 @@ def _require_proxies_reachable(session: Session, without: Sequence[str]) -> None
 # --- failover, pause and resume ---
 
 
-def set_maintenance_mode(options: Options, *, paused: bool) -> None:
+def set_maintenance_mode(options: Options, *, paused: bool, accept_loss: bool = False) -> None:
     """Turn Patroni's maintenance mode on or off, and print which nodes confirm it."""
     needs = MAINTENANCE_NEEDS if paused else RESUME_NEEDS
     doing = "pause" if paused else "resume"
-    db_hosts = [host.name for host in load(options.inventory_path).db]
-    with open_command(options, doing, needs, only=db_hosts) as (console, _, runtime):
-        if not paused and len(primaries := split_brain.read_branches(runtime)) > 1:
-            raise Refused(
-                f"cannot resume: {' and '.join(primaries)} are primaries, and Patroni would discard writes",
-                hint="kbpg diagnose compares them, and shows how to keep the data of both",
-            )
+    # Without a primary in reach, only the proxies show whether one still serves clients
+    only = [host.name for host in load(options.inventory_path).db] if paused else []
+    with open_command(options, doing, needs, only=only) as (console, _, runtime):
+        if not paused:
+            permit = require_may_resume(runtime, given_up=runtime.context.db_names if accept_loss else ())
+            console.log(format_possible_loss(permit.at_risk))
         seen = patroni_pause.pause(runtime) if paused else patroni_pause.resume(runtime)
     console.report({**asdict(seen), "silent": list(seen.silent)}, _format_maintenance_mode(seen))
 
@@ -184,17 +185,17 @@ def run_failover(options: Options, to: str, *, accept_loss: bool) -> None:
     inventory = load(options.inventory_path)
     inventory.require_db_host(inventory.host(to).name)
     inventory.topology.require_promotable(to)
-    db_hosts = [host.name for host in inventory.db]
-    with open_command(options, "failover", FAILOVER_NEEDS, only=db_hosts) as (console, _, runtime):
+    with open_command(options, "failover", FAILOVER_NEEDS) as (console, _, runtime):
         outage = read_failover_state(runtime)
         console.stop_spinner()
-        require_may_fail_over(runtime, outage, to, accept_loss=accept_loss)
+        action = Promote(to)
+        permit = require_permit(outage, action, given_up=runtime.context.db_names if accept_loss else ())
         candidate = outage.node(to)
-        console.log([*format_wal_positions(outage), *format_data_loss(outage, candidate)])
+        console.log([*format_wal_positions(outage), *format_data_loss(outage, permit)])
         if not options.yes:
             raise Refused("nothing was changed", hint="use --yes to proceed")
         console.show_spinner(f"failover to {to}")
-        timeline = fail_over(runtime, outage, to, accept_loss=accept_loss)
+        timeline = fail_over(runtime, outage, action, permit)
     document = _failover_result_to_json(outage, candidate, timeline)
     console.report(document, _format_failover_result(outage, to, timeline))
 
@@ -203,8 +204,7 @@ def resolve_split_brain(options: Options, to: str) -> None:
     """Show how the primaries differ, and keep only `to` after confirmation."""
     inventory = load(options.inventory_path)
     inventory.require_db_host(to)
-    db_hosts = [host.name for host in inventory.db]
-    with open_command(options, "failover", FAILOVER_NEEDS, only=db_hosts) as (console, _, runtime):
+    with open_command(options, "failover", FAILOVER_NEEDS) as (console, _, runtime):
         plan = split_brain.plan_resolution(runtime, to)
         lines = describe_divergence(plan.branches)
         lines += [f"{name}: rename its data directory, and clone {to}" for name in plan.replaced]
@@ -212,6 +212,7 @@ def resolve_split_brain(options: Options, to: str) -> None:
             lines.append(f"{to}: restart on a new timeline, which empties unlogged tables")
         console.stop_spinner()
         console.log([Line(text) for text in lines])
+        console.log(format_possible_loss(name for name in plan.at_risk if name not in plan.replaced))
         require_confirmation(options, console, f"continue with only the writes that {to} has?")
         console.show_spinner(f"failover to {to}")
         kept = split_brain.resolve(runtime, plan)
@@ -236,20 +237,21 @@ def describe_certain_loss(outage: Outage, candidate: Node) -> list[str]:
     ]
 
 
-def format_data_loss(outage: Outage, candidate: Node) -> list[Line]:
-    """Return the certain and the possible data loss if `candidate` is promoted."""
+def format_data_loss(outage: Outage, permit: Permit) -> list[Line]:
+    """Return the certain and the possible data loss of a promotion."""
+    candidate = outage.node(permit.node)
+    ahead = [node.name for node in outage.nodes_ahead_of(candidate)]
     lines = [Line(f"data loss: {text}", Style.BAD) for text in describe_certain_loss(outage, candidate)]
-    lines += [
-        Line(f"possible data loss: commits that only {node.name} has", Style.WARNING)
-        for node in outage.at_risk_if_promoted(candidate)
-        if node.position is None
-    ]
-    if not lines and outage.unread_voters:
+    lines += format_possible_loss(name for name in permit.at_risk if name not in ahead)
+    if not lines and not all(map(candidate.has_all_wal_of, outage.voters_with_data)):
         reason = f"Patroni's /sync key shows that {candidate.name} has every synchronous commit"
         lines.append(Line(f"no data loss: {reason}", Style.GOOD))
     elif not lines:
         lines.append(Line(f"no data loss: no node has more WAL than {candidate.name}", Style.GOOD))
-    if outage.is_paused:
+    if outage.is_paused and (names := ", ".join(n.name for n in outage.voters if n.is_out_of_reach)):
+        risk = f"{names} must stay powered off until kbpg resume: a paused Patroni demotes no primary"
+        lines.append(Line(risk, Style.WARNING))
+    if outage.is_paused and not permit.at_risk:
         hint = "Patroni is in maintenance mode: after kbpg resume, a replica is promoted automatically"
         lines.append(Line(hint, Style.HINT))
     return lines
@@ -356,10 +358,10 @@ def pause(ctx: typer.Context) -> None:
 
 @app.command("resume")
 @declares(RESUME_NEEDS)
-def resume(ctx: typer.Context) -> None:
+def resume(ctx: typer.Context, accept_loss: AcceptLossOption = False) -> None:
     """Enable automatic failover again."""
 
-    set_maintenance_mode(ctx.obj, paused=False)
+    set_maintenance_mode(ctx.obj, paused=False, accept_loss=accept_loss)
 
 
 WithoutProxyOption = Annotated[

@@ -32,7 +32,7 @@ from kbpg.operations import store_rebuild
 from kbpg.operations.consensus import store_operations
 from kbpg.operations.hooks import Recovery, plan_recovery
 from kbpg.operations.migration_rebuild import MigrationRebuild
-from kbpg.operations.raft import BeforeRebuild, Rebuild, why_not_rebuild
+from kbpg.operations.raft import BeforeRebuild, Rebuild, require_may_rebuild
 from kbpg.operations.store_rebuild import RebuildPlan
 from kbpg.services.consensus_record import find_record
 from kbpg.services.layout import host_paths
@@ -143,8 +143,7 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> None:
             return
         before = work.read_state()
         console.stop_spinner()
-        if refused := why_not_rebuild(before):
-            raise refused
+        require_may_rebuild(before)
         console.log(format_rebuild_plan(before))
         if not options.yes:
             _require_confirmation_word()
@@ -233,8 +232,7 @@ def _recheck_after_confirmation(work: Rebuild, shown: BeforeRebuild) -> BeforeRe
     Raises `Refused` if the rebuild is no longer allowed, or would stop more than the user agreed to.
     """
     now = work.read_state()
-    if refused := why_not_rebuild(now):
-        raise refused
+    require_may_rebuild(now)
     if shown.only_joins_remain and not now.only_joins_remain:
         raise Refused(
             f"cannot rebuild Raft: {', '.join(shown.leaders)} is no longer the primary",

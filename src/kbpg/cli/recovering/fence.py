@@ -1,11 +1,12 @@
 """`kbpg failover fence`. The primary's host is locked and used only if its Patroni does not respond."""
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.cluster.switchover import switchover
-from kbpg.common.errors import KbpgError, Refused, UsageError
+from kbpg.common.errors import KbpgError, UsageError
 from kbpg.credentials.model import NODE_SECRETS, SERVICE_SECRETS
 from kbpg.engine.needs import ANY_OUTAGE, READ_RESPONSIVE_HOSTS, Access, Effect, Needs
 from kbpg.engine.options import Options
@@ -32,8 +33,8 @@ def fence_primary(options: Options, to: str, *, accept_loss: bool) -> None:
         inventory.require_db_host(to)
     needs = FENCE_AND_SWITCH_NEEDS if to else FENCE_NEEDS
     with Console.from_options(options) as console:
-        plan = _plan(options, console, [host.name for host in inventory.db])
-        _confirm(options, console, plan, to, accept_loss=accept_loss)
+        plan = _plan(options, console, [host.name for host in inventory.db], accept_loss=accept_loss)
+        _confirm(options, console, plan, to)
         others = [host.name for host in inventory.hosts if host.name != plan.primary]
         with open_session_with_spinner(options, console, "failover", needs, only=others) as session:
             fenced = fence.request_fencing(runtime_for_session(session, console), plan)
@@ -53,7 +54,7 @@ def fence_primary(options: Options, to: str, *, accept_loss: bool) -> None:
         console.report({"leader": leader, "fenced": plan.primary}, lines)
 
 
-def _plan(options: Options, console: Console, names: list[str]) -> fence.FencePlan:
+def _plan(options: Options, console: Console, names: list[str], *, accept_loss: bool) -> fence.FencePlan:
     with open_session_with_spinner(
         options, console, "failover", READ_RESPONSIVE_HOSTS, only=names
     ) as session:
@@ -61,22 +62,20 @@ def _plan(options: Options, console: Console, names: list[str]) -> fence.FencePl
         session.context = effective_context(
             session.context, query_hosts(session.hosts, queries, patient=False)
         )
-        return fence.plan_fencing(runtime_for_session(session, console))
+        return fence.plan_fencing(runtime_for_session(session, console), names if accept_loss else ())
 
 
-def _confirm(
-    options: Options, console: Console, plan: fence.FencePlan, to: str, *, accept_loss: bool
-) -> None:
+def _confirm(options: Options, console: Console, plan: fence.FencePlan, to: str) -> None:
     if to and to not in plan.replicas:
         raise UsageError(
             f"{to} is not a running replica", hint=f"omit --to, or name {' or '.join(plan.replicas)}"
         )
-    if plan.loss and not accept_loss:
-        raise Refused(
-            f"fencing {plan.primary} may lose acknowledged commits: {plan.loss}",
-            hint="proceed with --accept-loss",
-        )
+    console.log(format_possible_loss(plan.at_risk))
     require_confirmation(options, console, f"kill PostgreSQL on {plan.primary}? its open transactions fail")
+
+
+def format_possible_loss(names: Iterable[str]) -> list[Line]:
+    return [Line(f"possible data loss: commits that only {name} has", Style.WARNING) for name in names]
 
 
 def _kill_over_ssh(options: Options, console: Console, primary: str) -> None:

@@ -1,6 +1,6 @@
 """Build an `Outage` from the hosts' facts."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 
@@ -19,7 +19,15 @@ from kbpg.services.etcd import NO_SPACE_ALARM
 from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.layout import PATRONI
 from kbpg.services.missing_data import find_missing_data, missing_data_facts
-from kbpg.services.patroni import ConfigFact, NodeFact, NodeStatus, hosts_by_member
+from kbpg.services.patroni import (
+    LEADER_ROLES,
+    ClusterFact,
+    ConfigFact,
+    NodeFact,
+    NodeStatus,
+    hosts_by_member,
+    synchronous_node_count,
+)
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.store_loss import StoreInspector
 
@@ -43,14 +51,23 @@ def replication_role_facts(context: Context) -> tuple[Fact[object], ...]:
     return recovery_state_fact(context), _sender_fact(context)
 
 
-def read_outage(runtime: Runtime, positions: DiskPositions | None = None) -> Outage:
-    """Query the hosts now. Without `positions`, only those of the running nodes are known. Changes nothing."""
+def read_outage(
+    runtime: Runtime, positions: DiskPositions | None = None, former_voters: Sequence[str] = ()
+) -> Outage:
+    """Query the hosts now. Without `positions`, only those of the running nodes are known. Changes nothing.
+
+    `former_voters` are replica-only in the inventory, but still members of the store.
+    """
     context = runtime.context
     roles = dict.fromkeys(context.db_names, replication_role_facts(context))
     routes = dict.fromkeys(context.proxy_names, (HaproxyFact(context.inventory.ports.stats),))
     facts = runtime.refresh_facts(merge_facts(outage_facts(context), roles, routes))
-    unreachable = frozenset(host.name for host in context.inventory.hosts if host.name not in runtime.hosts)
-    return OutageReader(context, facts, unreachable, positions).read()
+    return OutageReader(context, facts, unreachable_hosts(runtime), positions, former_voters).read()
+
+
+def unreachable_hosts(runtime: Runtime) -> frozenset[str]:
+    """They include those that the command has not connected to."""
+    return frozenset(host.name for host in runtime.context.inventory.hosts if host.name not in runtime.hosts)
 
 
 def describe_missing_primary(runtime: Runtime) -> list[str]:
@@ -78,11 +95,14 @@ class OutageReader:
         facts: Facts,
         unreachable: frozenset[str],
         positions: DiskPositions | None = None,
+        former_voters: Sequence[str] = (),
     ) -> None:
+        self._former_voters = former_voters
         self._context = context
         self._facts = facts
         self._unreachable = unreachable
         self._positions = positions or {}
+        self._routes = self._on_hosts(HaproxyFact(context.inventory.ports.stats), context.proxy_names)
         self._store = consensus_store(context)
         self._node_fact = NodeFact(context.inventory.ports.patroni)
         self._statuses = self._on_nodes(self._node_fact)
@@ -94,49 +114,71 @@ class OutageReader:
         store = self._read_store()
         configs = self._on_nodes(ConfigFact(context.inventory.ports.patroni)).values()
         other_voters = [name for name in context.inventory.topology.voters if name not in context.db_names]
+        other_voters += self._former_voters
         return Outage(
             nodes=tuple(self._read_node(name) for name in context.db_names),
             store=store,
             store_title=self._store.title,
             manages_store=bool(self._store.member_hosts),
+            has_store_in_patroni=self._store.member_container == PATRONI,
+            has_read_disks=bool(self._positions),
             sync=self._read_sync() if store is Store.WORKING else None,
+            expected_sync=self._read_expected_sync(),
             primaries=self._primaries,
             unseen_primary=self._find_unseen_primary(),
-            followers=tuple(self._read_senders()),
+            has_clients_out_of_reach=self._has_clients_out_of_reach(),
+            followers=self._read_followers(),
             is_locked=any(status.sees_leader_lock for status in self._statuses.values()),
-            is_paused=any(status.paused for status in self._statuses.values()),
+            is_paused=self._is_paused,
             is_standby_site=any("standby_cluster" in config for config in configs),
             chosen=(self._loss.chosen or None) if self._loss else None,
             lost_members=tuple(name for name in other_voters if name in self._unreachable),
             reaches_all_proxies=self._unreachable.isdisjoint(context.proxy_names),
+            unchecked_proxies=tuple(name for name in context.proxy_names if name not in self._routes),
             has_backups=context.inventory.backup is not None,
         )
 
     def _on_nodes[T](self, fact: Fact[T]) -> dict[str, T]:
-        """Not every caller queries the `replication_role_facts`."""
-        names = [name for name in self._context.db_names if self._facts.was_queried(fact, name)]
+        return self._on_hosts(fact, self._context.db_names)
+
+    def _on_hosts[T](self, fact: Fact[T], hosts: Iterable[str]) -> dict[str, T]:
+        """Not every caller queries every fact."""
+        names = [name for name in hosts if self._facts.was_queried(fact, name)]
         found = {name: self._facts.get_or_none(fact, name) for name in names}
         return {name: value for name, value in found.items() if value is not None}
+
+    @property
+    def _is_paused(self) -> bool:
+        return any(status.paused for status in self._statuses.values())
 
     # --- Nodes ---
 
     def _read_node(self, name: str) -> Node:
         votes = not self._context.inventory.topology.is_replica_only(name)
         if name in self._unreachable:
-            return Node(name, Data.UNREACHABLE, votes=votes, problem=UNREACHABLE)
+            return Node(name, Data.UNREACHABLE, votes=votes, problem=UNREACHABLE, is_out_of_reach=True)
         service, problem = self._read_service(name)
-        node = Node(name, Data.READABLE, service, self._read_member(name), votes=votes, problem=problem)
+        status = self._statuses.get(name)
+        node = Node(
+            name,
+            Data.READABLE,
+            service,
+            self._read_member(name),
+            votes=votes,
+            problem=problem,
+            is_stalled=bool(status and status.progress.blocks_writes),
+            is_out_of_reach=self._is_out_of_reach(name),
+        )
         if missing := self._missing.get(name):
             data = Data.UNMOUNTED if missing.mount_command else Data.EMPTY
             return replace(node, data=data, problem=missing.reason, mount_command=missing.mount_command)
         directory = self._facts.get_or_none(data_directory_fact(self._context.inventory), name)
         if directory and not directory.present:
             return replace(node, data=Data.NOT_CREATED, problem="it has no data yet")
-        position = (
-            self._find_damage(name)
-            or self._positions.get(name)
-            or _reported_position(self._statuses.get(name))
-        )
+        on_disk = self._positions.get(name)
+        if status and status.is_primary and not isinstance(on_disk, WalPosition):
+            on_disk = None  # it may have recycled the WAL while that was being read
+        position = self._find_damage(name) or on_disk or _reported_position(status)
         if position is None or isinstance(position, WalPosition):
             return replace(node, position=position)
         return replace(node, data=Data.UNREADABLE, problem=str(position))
@@ -198,6 +240,22 @@ class OutageReader:
         members = frozenset(hosts.get(each.lower(), f"the former member {each}") for each in report.members)
         return SyncState(members, report.quorum)
 
+    def _read_expected_sync(self) -> SyncState | None:
+        """The members' roles do not show the key's quorum, and leave out a member whose own key has expired."""
+        voters = {str(host.address): host.name for host in self._context.topology.voter_hosts}
+        views = self._on_nodes(ClusterFact(self._context.inventory.ports.patroni)).values()
+        roles = [{voters.get(each.host, each.name): each.role for each in view} for view in views if view]
+        if not roles or not self._context.inventory.has_synchronous_standby:
+            return None
+        standbys = [{name for name, role in view.items() if role.endswith("_standby")} for view in roles]
+        possible = set[str]().union(*standbys)
+        if self._is_paused:  # the key may not have been kept up to date
+            unlisted = set(voters.values()).difference(*roles)
+            has_leader = any(role in LEADER_ROLES for view in roles for role in view.values())
+            possible |= unlisted if has_leader or len(unlisted) > 1 else set()
+        quorum = max(0, len(possible) - synchronous_node_count(len(voters)))
+        return SyncState(frozenset(possible.intersection(*standbys)), quorum)
+
     # --- Primaries ---
 
     @cached_property
@@ -214,8 +272,7 @@ class OutageReader:
         out_of_reach -= set(context.inventory.topology.replica_only)
         if not out_of_reach:
             return None
-        for proxy in context.proxy_names:
-            servers = self._facts.get_or_none(HaproxyFact(context.inventory.ports.stats), proxy) or ()
+        for proxy, servers in self._routes.items():
             servers_up = {each.name.removesuffix(OLD_SUFFIX) for each in servers if each.is_up}
             if up := out_of_reach & servers_up:
                 return f"HAProxy on {proxy} reports {min(up)} as up, so it is running and may be the primary"
@@ -224,12 +281,32 @@ class OutageReader:
             return f"{', '.join(followers)} is streaming from a primary that kbpg cannot reach"
         return None
 
+    def _has_clients_out_of_reach(self) -> bool:
+        servers = [each for found in self._routes.values() for each in found if each.proxy == "primary"]
+        return any(
+            each.is_up and self._is_out_of_reach(each.name.removesuffix(OLD_SUFFIX)) for each in servers
+        )
+
     def _is_out_of_reach(self, name: str) -> bool:
         """Without Docker, kbpg cannot stop anything on a host either."""
         is_unresponsive = (
             name not in self._statuses and self._facts.get_error(DB_CONTAINERS, name) is not None
         )
         return name in self._unreachable or (name in self._context.db_names and is_unresponsive)
+
+    def _read_followers(self) -> tuple[str, ...]:
+        """Replicas keep streaming from a primary that has been demoted."""
+        context = self._context
+        recovery = self._on_nodes(recovery_state_fact(context))
+        replicas = {name for name, rows in recovery.items() if rows and rows[0][0] is True}
+        replicas |= {name for name, status in self._statuses.items() if status.is_running}
+        replicas -= set(self._primaries)
+        harmless: set[str | None] = {str(host.address) for host in context.db_hosts if host.name in replicas}
+        if replicas.issuperset(context.db_names):
+            harmless.add(None)
+        if peer := context.inventory.peer:
+            harmless.update(str(host.address) for host in peer.db)
+        return tuple(name for name, sender in self._read_senders().items() if sender not in harmless)
 
     def _read_senders(self) -> dict[str, str | None]:
         """Return the address that each replica streams from; None if only Patroni reports that it streams."""

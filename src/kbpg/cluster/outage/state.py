@@ -4,23 +4,33 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
-from kbpg.common.wal import format_lsn
+from kbpg.common.wal import History, format_lsn
 
 
 @dataclass(frozen=True, order=True)
 class WalPosition:
-    """A WAL position, ordered by timeline and then by LSN. `lsn` is in bytes."""
+    """A WAL position, ordered by timeline and then by LSN. `lsn` is in bytes. Only a disk shows the `history`."""
 
     timeline: int
     lsn: int
     identifier: str = ""
     was_primary: bool = field(default=False, compare=False)
+    history: History | None = field(default=None, compare=False)
 
     def __str__(self) -> str:
         return f"timeline {self.timeline}, {format_lsn(self.lsn)}"
 
     def is_ahead_of(self, other: WalPosition) -> bool:
         return (self.timeline, self.lsn) > (other.timeline, other.lsn)
+
+    def contains(self, other: WalPosition) -> bool:
+        """Return whether all WAL up to `other` is known to be part of this node's."""
+        if other.is_ahead_of(self):
+            return False
+        if other.timeline < self.timeline:
+            return self.history is not None and self.history.contains(other.timeline, other.lsn)
+        # Two promotions that know nothing of each other choose the same number
+        return not (self.history and other.history) or self.history.forks == other.history.forks
 
 
 class Data(Enum):
@@ -75,6 +85,9 @@ class Node:
     votes: bool = True
     problem: str | None = None
     mount_command: str | None = None
+    is_stalled: bool = False
+    is_out_of_reach: bool = False
+    """kbpg can neither see nor stop what runs on its host."""
 
     @property
     def is_readable(self) -> bool:
@@ -90,9 +103,16 @@ class Node:
         return self.votes and self.is_readable and self.service is Service.RUNNING and bool(self.position)
 
     @property
+    def has_stopped_container(self) -> bool:
+        return self.service in (Service.STOPPED, Service.NO_CONTAINER)
+
+    @property
     def can_be_started(self) -> bool:
-        is_stopped = self.service in (Service.STOPPED, Service.NO_CONTAINER) or self.member is Member.STOPPED
+        is_stopped = self.has_stopped_container or self.member is Member.STOPPED
         return self.votes and self.is_readable and is_stopped
+
+    def has_all_wal_of(self, other: Node) -> bool:
+        return bool(self.position and other.position and self.position.contains(other.position))
 
     def __str__(self) -> str:
         return f"{self.name}: {'; '.join(str(each) for each in (self.position, self.problem) if each)}"
@@ -118,13 +138,20 @@ class Outage:
     store: Store
     store_title: str = "etcd"
     manages_store: bool = True
+    has_store_in_patroni: bool = False
+    """Its members can only be replaced by stopping the nodes."""
+    has_read_disks: bool = False
     sync: SyncState | None = None
     """None unless a node has read it from a working store after the leader lock had expired."""
+    expected_sync: SyncState | None = None
+    """What the members' roles suggest that key will be. None unless they were queried."""
     primaries: tuple[str, ...] = ()
     unseen_primary: str | None = None
     """The evidence that a primary may be running where kbpg cannot reach it."""
+    has_clients_out_of_reach: bool = False
+    """A proxy sends writes to such a host, so it is no mere replica."""
     followers: tuple[str, ...] = ()
-    """The nodes that are streaming from a primary."""
+    """The nodes that are streaming, unless that is known to be from a replica."""
     is_locked: bool = False
     is_paused: bool = False
     is_standby_site: bool = False
@@ -133,6 +160,8 @@ class Outage:
     lost_members: tuple[str, ...] = ()
     """Unreachable hosts that vote in the store, but are not among the voters of `nodes`, as during an upgrade."""
     reaches_all_proxies: bool = True
+    unchecked_proxies: tuple[str, ...] = ()
+    """Those whose HAProxy has not reported which nodes it sends clients to."""
     has_backups: bool = False
 
     @property
@@ -145,7 +174,7 @@ class Outage:
 
     @property
     def is_installed(self) -> bool:
-        return any(node.data is not Data.NOT_CREATED for node in self.voters)
+        return bool(self.voters_with_data)
 
     @property
     def needs_start_for_quorum(self) -> bool:
@@ -164,50 +193,39 @@ class Outage:
         return next(node for node in self.nodes if node.name == name)
 
     @property
+    def managed_primary(self) -> Node | None:
+        """The only primary, if its Patroni responds."""
+        nodes = [self.node(name) for name in self.primaries]
+        return nodes[0] if len(nodes) == 1 and nodes[0].service is Service.RUNNING else None
+
+    @property
     def best_candidate(self) -> Node | None:
         """The most advanced node that can be promoted now."""
-        return _most_advanced([node for node in self.nodes if node.is_candidate])
+        return most_advanced([node for node in self.nodes if node.is_candidate])
 
     @property
     def most_advanced_voter(self) -> Node | None:
-        return _most_advanced(self.voters)
+        return most_advanced(self.voters)
 
     @property
     def has_several_clusters(self) -> bool:
         return len({node.position.identifier for node in self.nodes if node.position}) > 1
-
-    def only_node_with_data(self, without: Collection[str]) -> Node | None:
-        """Such a node can become the primary of an empty store even if its position cannot be read."""
-        nodes = [node for node in self.voters if node.data in (Data.READABLE, Data.UNREADABLE)]
-        is_alone = len(nodes) == 1 and set(self.at_risk_if_rebuilt) <= {nodes[0].name, *without}
-        return nodes[0] if is_alone else None
 
     def nodes_ahead_of(self, candidate: Node) -> list[Node]:
         own = candidate.position
         return [node for node in self.nodes if own and node.position and node.position.is_ahead_of(own)]
 
     @property
-    def unread_voters(self) -> list[Node]:
-        return [node for node in self.voters if node.position is None and node.data is not Data.NOT_CREATED]
-
-    def at_risk_if_promoted(self, candidate: Node) -> list[Node]:
-        """Return the nodes that may have commits that `candidate` lacks."""
-        ahead = self.nodes_ahead_of(candidate)
-        covered = [node.name for node in self.voters if node.position and node not in ahead]
-        if self.sync and self.sync.is_covered_by(covered):
-            return ahead
-        return [*ahead, *self.unread_voters]
+    def voters_with_data(self) -> list[Node]:
+        """They include those that may have had some."""
+        return [node for node in self.voters if node.data is not Data.NOT_CREATED]
 
     @property
-    def at_risk_if_rebuilt(self) -> list[str]:
-        """A new store has no /sync key. A running primary has every commit, unless another one runs out of reach."""
-        nodes = [node for node in self.nodes if node.may_hide_commits]
-        if self.primaries:
-            nodes = [node for node in nodes if node.data is Data.UNREACHABLE]
-        return [*(node.name for node in nodes), *self.lost_members]
+    def unread_voters(self) -> list[Node]:
+        return [node for node in self.voters_with_data if node.position is None]
 
 
-def _most_advanced(nodes: Collection[Node]) -> Node | None:
+def most_advanced(nodes: Collection[Node]) -> Node | None:
     """A former primary wins a tie."""
     ranks = {node: (at.timeline, at.lsn, at.was_primary) for node in nodes if (at := node.position)}
     return max(ranks, key=lambda node: ranks[node], default=None)

@@ -1,12 +1,23 @@
 """The cause of an outage, what is at risk, the safe next command and the last resort.
 
-These functions are pure. "No primary" in docs/emergencies.md follows the order of `decide`.
+These functions are pure, and advise only what `authorize` permits.
+"No primary" in docs/emergencies.md follows the order of `decide`.
 """
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 
+from kbpg.cluster.outage.permit import (
+    ChooseFirstPrimary,
+    Denial,
+    Permit,
+    Promote,
+    Reason,
+    Resume,
+    authorize,
+    find_hidden_primary,
+)
 from kbpg.cluster.outage.state import Data, Node, Outage, Service, Store
 
 
@@ -36,6 +47,8 @@ class Command:
             words += ["--to", *self.hosts, "--accept-loss" if self.accepts_loss else "--yes"]
         elif self.action is Remedy.REBUILD:
             words += [f"--without {name}" for name in self.hosts]
+        elif self.action is Remedy.RESUME and self.accepts_loss:
+            words.append("--accept-loss")
         elif self.hosts:
             words += ["--host", ",".join(self.hosts)]
         return " ".join(words)
@@ -87,20 +100,14 @@ def decide(outage: Outage) -> Verdict:
 
 
 def _unseen_primary(outage: Outage) -> Verdict | None:
-    if not outage.unseen_primary:
-        return None
-    step = (
-        "restore the connection to that host, or power it off and run kbpg again after a minute "
-        "(wal_receiver_timeout)"
-    )
-    return Verdict(outage.unseen_primary, by_hand=[step])
+    denial = find_hidden_primary(outage)
+    return by_hand_after(outage, denial) if denial and denial.reason is Reason.UNSEEN_PRIMARY else None
 
 
 def _several_clusters(outage: Outage) -> Verdict | None:
     if not outage.has_several_clusters:
         return None
-    step = "move the other cluster's data away; kbpg diagnose shows the system identifiers"
-    return Verdict("the nodes have the data of different clusters", by_hand=[step])
+    return Verdict("the nodes have the data of different clusters", by_hand=[_SEPARATE_CLUSTERS])
 
 
 def _no_usable_data(outage: Outage) -> Verdict | None:
@@ -117,9 +124,10 @@ def _empty_store(outage: Outage) -> Verdict | None:
     if outage.store is Store.NO_KEYS and outage.chosen and outage.node(outage.chosen).is_readable:
         return None  # it has been rebuilt, and waits for that node
     cause = outage.store_problem
-    if outage.lost_members or any(node.may_hide_commits for node in outage.nodes):
-        return with_rebuild(outage, Verdict(cause))
-    return Verdict(cause, _start(outage, outage.voters))
+    has_all_data = not (outage.lost_members or any(node.may_hide_commits for node in outage.nodes))
+    if has_all_data and _is_advisable(authorize(outage, ChooseFirstPrimary())):
+        return Verdict(cause, _start(outage, outage.voters))
+    return with_rebuild(outage, Verdict(cause))
 
 
 def _no_quorum(outage: Outage) -> Verdict | None:
@@ -155,19 +163,21 @@ def _running_primary(outage: Outage) -> Verdict | None:
 
 
 def _unresponsive_primary(outage: Outage) -> Verdict | None:
-    if not outage.followers:
-        return None
-    step = "if that primary hangs, use kbpg failover fence; if it is gone, run kbpg again after a minute"
-    cause = f"{', '.join(outage.followers)} is streaming from a primary that is not responding"
-    return Verdict(cause, by_hand=[step])
+    denial = find_hidden_primary(outage)
+    return by_hand_after(outage, denial) if denial else None
 
 
 def _paused(outage: Outage) -> Verdict | None:
     if not (outage.is_paused and outage.can_resume):
         return None
-    return Verdict(
-        "Patroni is in maintenance mode, so there is no automatic failover", Command(Remedy.RESUME)
-    )
+    cause = "Patroni is in maintenance mode, so there is no automatic failover"
+    decision = authorize(outage, Resume())
+    if isinstance(decision, Permit):
+        return Verdict(cause, Command(Remedy.RESUME))
+    verdict = Verdict(f"{cause}; {decision.cause}", at_risk=decision.at_risk)
+    if candidate := outage.best_candidate:
+        return with_failover(outage, verdict, candidate)
+    return with_resume(outage, verdict)
 
 
 def _stopped_nodes(outage: Outage) -> Verdict | None:
@@ -190,14 +200,14 @@ def _no_election(outage: Outage) -> Verdict:
         return _with_restore(outage, "PostgreSQL is not running on any node")
     if outage.is_standby_site:
         replace_site = "or remove the standby site and add it again (docs/sites.md)"
-        steps = [*_recovery_steps(outage.unread_voters), replace_site]
+        steps = [*_recovery_steps(outage, outage.unread_voters), replace_site]
         return Verdict("Patroni has elected no standby leader", by_hand=steps)
-    at_risk = outage.at_risk_if_promoted(candidate)
-    if not at_risk:
+    decision = authorize(outage, Promote(candidate.name))
+    if isinstance(decision, Permit):
         cause = f"Patroni has promoted no node, but {candidate.name} has every acknowledged commit"
         return Verdict(cause, Command(Remedy.FAIL_OVER, (candidate.name,)))
-    cause = f"{_names(at_risk)} may have commits that {candidate.name} lacks"
-    if outage.sync and outage.sync.members <= {node.name for node in at_risk}:
+    cause = decision.cause
+    if outage.sync and outage.sync.members <= set(decision.at_risk):
         cause = f"only {', '.join(sorted(outage.sync.members))} had to confirm the newest commits; {cause}"
     return with_failover(outage, Verdict(cause), candidate)
 
@@ -207,35 +217,70 @@ def _no_election(outage: Outage) -> Verdict:
 
 def with_failover(outage: Outage, verdict: Verdict, candidate: Node) -> Verdict:
     """Add the last resort of promoting `candidate`."""
-    at_risk = outage.at_risk_if_promoted(candidate)
     command = Command(Remedy.FAIL_OVER, (candidate.name,), accepts_loss=True)
-    return replace(
-        verdict,
-        by_hand=verdict.by_hand or _recovery_steps(at_risk),
-        at_risk=[node.name for node in at_risk],
-        last_resort=LastResort(command, f"give up the commits that only {_names(at_risk)} may have"),
+    return _with_accepted_loss(
+        outage, verdict, authorize(outage, Promote(candidate.name)), command, candidate
     )
 
 
-def with_rebuild(outage: Outage, verdict: Verdict, given_up: Iterable[str] = ()) -> Verdict:
+def with_resume(outage: Outage, verdict: Verdict) -> Verdict:
+    """Add the last resort of leaving it to Patroni."""
+    command = Command(Remedy.RESUME, accepts_loss=True)
+    return _with_accepted_loss(outage, verdict, authorize(outage, Resume()), command, outage.managed_primary)
+
+
+def _with_accepted_loss(
+    outage: Outage, verdict: Verdict, decision: Permit | Denial, command: Command, chosen: Node | None
+) -> Verdict:
+    """The verdict is unchanged unless consent is all that the command needs."""
+    if isinstance(decision, Permit) or decision.reason is not Reason.NEEDS_CONSENT:
+        return verdict
+    nodes = [outage.node(name) for name in decision.at_risk]
+    cost = f"give up the commits that only {_names(nodes)} may have"
+    if outage.is_paused and (out_of_reach := [node for node in nodes if node.is_out_of_reach]):
+        cost = f"power {_names(out_of_reach)} off, and {cost}"
+    return replace(
+        verdict,
+        by_hand=verdict.by_hand or _recovery_steps(outage, nodes, chosen),
+        at_risk=decision.at_risk,
+        last_resort=LastResort(command, cost),
+    )
+
+
+def rebuild_action(outage: Outage) -> ChooseFirstPrimary:
+    """Return what `consensus rebuild` would do. A store that lacks only its keys keeps its members."""
+    return ChooseFirstPrimary(stops_nodes=outage.has_store_in_patroni and outage.store is not Store.NO_KEYS)
+
+
+def with_rebuild(
+    outage: Outage, verdict: Verdict, given_up: Iterable[str] = (), action: ChooseFirstPrimary | None = None
+) -> Verdict:
     """Add a rebuild of the store: as the safe command if it loses nothing, and otherwise as the last resort."""
-    at_risk = outage.at_risk_if_rebuilt
-    if not at_risk:
+    action = action or rebuild_action(outage)
+    decision = authorize(outage, action)
+    if isinstance(decision, Permit) or _is_advisable(decision):
         return replace(verdict, command=Command(Remedy.REBUILD))
-    nodes = [node for node in outage.nodes if node.name in at_risk]
-    nodes += [Node(name, Data.UNREACHABLE) for name in outage.lost_members]
+    if decision.reason is not Reason.NEEDS_CONSENT:
+        return replace(by_hand_after(outage, decision), cause=f"{verdict.cause}; {decision.cause}")
+    known = {node.name: node for node in outage.nodes}
+    nodes = [known.get(name) or Node(name, Data.UNREACHABLE) for name in decision.at_risk]
     cost = f"give up the commits that only {_names(nodes)} may have"
     if down := [node for node in nodes if node.data is Data.UNREACHABLE]:
         cost = f"power {_names(down)} off for good, and {cost}"
-    command = Command(Remedy.REBUILD, tuple(dict.fromkeys((*given_up, *at_risk))), accepts_loss=True)
+    without = tuple(dict.fromkeys((*given_up, *decision.at_risk)))
+    chosen = (None if action.stops_nodes else outage.managed_primary) or outage.most_advanced_voter
     return replace(
-        verdict, by_hand=_recovery_steps(nodes), at_risk=at_risk, last_resort=LastResort(command, cost)
+        verdict,
+        command=None,
+        by_hand=_recovery_steps(outage, nodes, chosen),
+        at_risk=decision.at_risk,
+        last_resort=LastResort(Command(Remedy.REBUILD, without, accepts_loss=True), cost),
     )
 
 
 def _with_restore(outage: Outage, cause: str) -> Verdict:
     voters = outage.voters
-    verdict = Verdict(cause, by_hand=_recovery_steps(voters), at_risk=[node.name for node in voters])
+    verdict = Verdict(cause, by_hand=_recovery_steps(outage, voters), at_risk=[node.name for node in voters])
     if not outage.has_backups:
         return replace(verdict, by_hand=[*verdict.by_hand, "the inventory has no backups to restore"])
     cost = "give up the commits that were not archived"
@@ -252,6 +297,7 @@ def _with_restore(outage: Outage, cause: str) -> Verdict:
 
 # --- Parts of the advice ---
 
+_SEPARATE_CLUSTERS = "move the other cluster's data away; kbpg diagnose shows the system identifiers"
 _RECOVERY_STEPS = {
     Data.UNREACHABLE: "bring {} back",
     Data.UNMOUNTED: "mount the volume on {}",
@@ -261,9 +307,48 @@ _RECOVERY_STEPS = {
 """kbpg knows no safe repair of unreadable data."""
 
 
-def _recovery_steps(nodes: Sequence[Node]) -> list[str]:
-    by_data = {data: [node for node in nodes if node.data is data] for data in _RECOVERY_STEPS}
-    return [_RECOVERY_STEPS[data].format(_names(each)) for data, each in by_data.items() if each]
+def _is_advisable(decision: Permit | Denial) -> bool:
+    return isinstance(decision, Permit) or decision.reason is Reason.DISKS_NOT_READ
+
+
+def by_hand_after(outage: Outage, denial: Denial) -> Verdict:
+    """Return what a person can do about a denial that neither a command nor consent lifts."""
+    match denial.reason:
+        case Reason.UNSEEN_PRIMARY:
+            step = (
+                "restore the connection to that host, or power it off and run kbpg again after a minute "
+                "(wal_receiver_timeout)"
+            )
+        case Reason.UNRESPONSIVE_PRIMARY:
+            remedy = (
+                "use kbpg failover fence" if outage.store is Store.WORKING else "kill its patroni container"
+            )
+            step = f"if that primary hangs, {remedy}; if it is gone, run kbpg again after a minute"
+        case Reason.SEVERAL_PRIMARIES:
+            step = "kbpg diagnose compares them, and shows how to keep the data of both"
+        case _:
+            step = "kbpg diagnose"
+    return Verdict(denial.cause, by_hand=[step])
+
+
+def _recovery_steps(outage: Outage, nodes: Sequence[Node], chosen: Node | None = None) -> list[str]:
+    """Return how to save the commits of `nodes`, which `chosen` may lack."""
+    by_step: dict[str, list[Node]] = {}
+    for data in _RECOVERY_STEPS:
+        for node in (each for each in nodes if each.data is data):
+            by_step.setdefault(_recovery_step(outage, node, chosen), []).append(node)
+    return [step.format(_names(each)) for step, each in by_step.items()]
+
+
+def _recovery_step(outage: Outage, node: Node, chosen: Node | None) -> str:
+    if chosen and chosen.position and node.position:
+        if chosen.name in outage.primaries and node.position.timeline > chosen.position.timeline:
+            return f"stop the patroni container on {chosen.name}, whose timeline is older than that of {{}}"
+        if not node.position.is_ahead_of(chosen.position):
+            return "copy the data directory of {}, whose WAL may have diverged"
+    if node.is_readable and outage.is_paused:
+        return "start PostgreSQL on {} by hand, because Patroni is paused"
+    return _RECOVERY_STEPS[node.data]
 
 
 def _start(outage: Outage, nodes: Sequence[Node]) -> Command:

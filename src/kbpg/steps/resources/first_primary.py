@@ -1,22 +1,20 @@
 """Choose the primary when the consensus store is lost or empty, but PostgreSQL's data exists.
 
-The rule is the same for every store: the running primary or, without one, the node with the most WAL. On the hosts,
+The rule is the same for every store, and is in `cluster/outage/permit.py`. On the hosts,
 `on_host/node/first_primary.py` keeps all other nodes from taking the leader lock. See docs/adr/0034-first-primary.md.
 """
 
 from collections.abc import Collection, Iterable
-from dataclasses import replace
 
+from kbpg.cluster.outage.permit import ChooseFirstPrimary, Permit
 from kbpg.cluster.outage.reader import read_outage
-from kbpg.cluster.outage.refusals import refusal, why_not_rebuild
-from kbpg.cluster.outage.verdict import describe_nodes
+from kbpg.cluster.outage.refusals import require_permit
 from kbpg.common.errors import Refused
 from kbpg.common.parallel import parallel_map
 from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import Change, Resource, Runtime, Want
-from kbpg.engine.transport.host import Writer
 from kbpg.services.checkpointer import stop_patroni_container
 from kbpg.services.compat_running_nodes import safe_without_guard
 from kbpg.services.consensus import consensus_store
@@ -26,7 +24,7 @@ from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import OWNER, PATRONI, host_paths
 from kbpg.services.membership import find_unlisted_hosts, membership_facts
 from kbpg.services.node_package import guard_of
-from kbpg.services.patroni import NodeFact, read_nodes
+from kbpg.services.patroni import NodeFact
 from kbpg.services.store_loss import StoreInspector
 from kbpg.steps.resources.wal_position import read_wal_positions
 
@@ -40,31 +38,19 @@ class StoreRebuildPhase(Phase):
     AWAIT_PRIMARY = Begins()
 
 
-def choose_first_primary(runtime: Runtime, without: Collection[str] = ()) -> str:
-    """Return the only node that may become the primary. Changes nothing.
+def choose_first_primary(
+    runtime: Runtime, without: Collection[str] = (), *, stops_nodes: bool = False
+) -> Permit:
+    """Return the permit of the only node that may become the primary. Changes nothing.
 
-    Raises `Refused` if another node may be ahead of it, unless that one is in `without`.
+    Raises `Refused` if another node may have commits that it lacks, unless that one is in `without`.
     """
-    context = runtime.context
     _require_all_nodes_listed(runtime)
-    primaries = [name for name, node in read_nodes(runtime, context.db_names).items() if node.is_primary]
-    if len(primaries) > 1:
-        raise Refused(f"{' and '.join(primaries)} are both running as the primary", hint="kbpg diagnose")
-    if primaries:
-        return primaries[0]
-    outage = replace(read_outage(runtime, read_wal_positions(runtime)), lost_members=(), primaries=())
-    if refused := why_not_rebuild(outage, without):
-        raise refused
-    chosen = outage.only_node_with_data(without) or outage.most_advanced_voter
-    if chosen is None or outage.has_several_clusters:
-        raise Refused(
-            "cannot choose the primary: the nodes have different system identifiers",
-            detail=describe_nodes(outage),
-            hint="kbpg diagnose",
-        )
+    outage = read_outage(runtime, read_wal_positions(runtime))
+    permit = require_permit(outage, ChooseFirstPrimary(stops_nodes), without)
     for node in outage.voters:
         runtime.report(str(node))
-    return chosen.name
+    return permit
 
 
 def _require_all_nodes_listed(runtime: Runtime) -> None:
@@ -84,14 +70,15 @@ def _require_all_nodes_listed(runtime: Runtime) -> None:
         )
 
 
-def allow_first_primary(context: Context, host: Writer) -> None:
-    """Let this node take the leader lock in the empty store, once."""
-    prefix = key_prefix(context.inventory).encode()
-    host.write(host_paths(context).first_primary_file, prefix, owner=OWNER, mode=0o600)
+def allow_first_primary(runtime: Runtime, permit: Permit) -> None:
+    """Let the node take the leader lock in the empty store, once."""
+    prefix = key_prefix(runtime.context.inventory).encode()
+    path = host_paths(runtime.context).first_primary_file
+    runtime.hosts[permit.node].write(path, prefix, owner=OWNER, mode=0o600)
 
 
-def prepare_empty_store(runtime: Runtime, chosen: str, *, reset: bool) -> None:
-    """Ensure that only `chosen` can get the lock. With `reset`, the members' data is moved aside first."""
+def prepare_empty_store(runtime: Runtime, permit: Permit, *, reset: bool) -> None:
+    """Ensure that only the permit's node can get the lock. With `reset`, the members' data is moved aside first."""
     context = runtime.context
     store = consensus_store(runtime.context)
     when = directory_timestamp()
@@ -108,8 +95,8 @@ def prepare_empty_store(runtime: Runtime, chosen: str, *, reset: bool) -> None:
             and (aside := store.reset_member(runtime.hosts[name], when))
         ):
             runtime.report(f"{name}: the old {store.title} data is kept in {aside}")
-    progress.begin(StoreRebuildPhase.ALLOW_PRIMARY, host=chosen)
-    allow_first_primary(context, runtime.hosts[chosen])
+    progress.begin(StoreRebuildPhase.ALLOW_PRIMARY, host=permit.node)
+    allow_first_primary(runtime, permit)
     for name in set(stopped) - set(context.db_names):  # the other cluster of an upgrade, which no step starts
         runtime.hosts[name].run(["docker", "start", PATRONI])
 
@@ -159,13 +146,11 @@ class FirstPrimary(Resource):
         context = runtime.context
         if loss is None:
             return
-        if loss.lost and (down := [name for name in self._inspector.facts if name not in runtime.hosts]):
-            problem = f"{loss}, and {', '.join(down)} may have commits that the other nodes lack"
-            raise refusal(read_outage(runtime), problem)
-        chosen = choose_first_primary(runtime)
+        permit = choose_first_primary(runtime)
+        chosen = permit.node
         excluded = [name for name in context.topology.voters if name not in context.scope]
         if chosen in excluded or (loss.lost and excluded):
             raise Refused(
                 f"{loss}, and {chosen} must be the primary", hint="run kbpg apply-all without --host"
             )
-        prepare_empty_store(runtime, chosen, reset=bool(loss.lost))
+        prepare_empty_store(runtime, permit, reset=bool(loss.lost))

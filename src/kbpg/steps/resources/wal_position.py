@@ -1,14 +1,13 @@
 """Read a node's WAL position from its data directory, whether or not PostgreSQL is running."""
 
 import re
-from collections.abc import Mapping
 
 from kbpg.cluster.outage.reader import UNREACHABLE
 from kbpg.cluster.outage.state import WalPosition
 from kbpg.common.errors import KbpgError
 from kbpg.common.local import load_host_script
 from kbpg.common.parallel import parallel_map
-from kbpg.common.wal import DEFAULT_SEGMENT_SIZE, parse_lsn, segment_number, timeline_of
+from kbpg.common.wal import DEFAULT_SEGMENT_SIZE, History, parse_lsn, segment_number, timeline_of
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Writer
@@ -49,7 +48,9 @@ def parse_wal_position(text: str) -> WalPosition:
         found.append((timeline_of(segments[1]), _end_of_valid_wal(text, segments[1], segments[2], size)))
     timeline, lsn = max(found)
     was_primary = values.get("Database cluster state") in _PRIMARY_STATES
-    return WalPosition(timeline, lsn, values["Database system identifier"], was_primary)
+    forks = re.findall(rf"^kbpg-history {timeline:08X} (.*)$", text, re.MULTILINE)
+    history = History.parse(timeline, "\n".join(forks)) if forks else None
+    return WalPosition(timeline, lsn, values["Database system identifier"], was_primary, history)
 
 
 def _end_of_valid_wal(text: str, first: str, last: str, size: int) -> int:
@@ -103,9 +104,3 @@ def read_wal_positions(runtime: Runtime) -> dict[str, NodePosition]:
 
     names = runtime.context.db_names
     return dict(zip(names, parallel_map(read_host_position, names), strict=True))
-
-
-def most_advanced_host(positions: Mapping[str, NodePosition]) -> str | None:
-    """Return the host with the highest position, or None if none is known. A former primary wins a tie."""
-    known = {name: found for name, found in positions.items() if isinstance(found, WalPosition)}
-    return max(known, key=lambda n: (known[n].timeline, known[n].lsn, known[n].was_primary), default=None)

@@ -24,8 +24,9 @@ from kbpg.capabilities.migration.services.state import (
     read_state_files,
 )
 from kbpg.cluster.client_pause import PauseOptions, pause_clients
-from kbpg.cluster.outage.state import WalPosition
-from kbpg.cluster.patroni_change import request_patroni_change
+from kbpg.cluster.outage.permit import Permit, Promote, authorize
+from kbpg.cluster.outage.reader import read_outage
+from kbpg.cluster.outage.verdict import describe_nodes
 from kbpg.cluster.session_rule import await_or_cut_transactions
 from kbpg.cluster.shutdown import checkpoint
 from kbpg.cluster.switchover import (
@@ -40,11 +41,12 @@ from kbpg.engine.options import Options
 from kbpg.engine.transport.host import Output
 from kbpg.on_host.migration.messages import CutOver, IsOpen, OpenCluster, VerifyUpgrade
 from kbpg.operations import patroni_pause
+from kbpg.operations.failover import request_promotion
 from kbpg.services.layout import PATRONI
 from kbpg.services.missing_data import require_volumes_mounted
-from kbpg.services.patroni import ConfigFact, NodeFact, member_name
+from kbpg.services.patroni import ConfigFact, NodeFact
 from kbpg.services.saved_logs import remove_container_keeping_log
-from kbpg.steps.resources.wal_position import most_advanced_host, read_wal_positions
+from kbpg.steps.resources.wal_position import read_wal_positions
 
 AGENT_TIMEOUT = 10.0
 """Seconds for the agent to end a cutover, which it gives up after `DRAIN_TIMEOUT`."""
@@ -198,25 +200,30 @@ def resume_old_cluster(sides: Sides) -> None:
 def _promote_most_advanced(old: Runtime) -> None:
     """Patroni promotes no replica that is alone, or whose last leader responds as the new cluster's primary."""
     names = old.context.topology.promotable
-    node = NodeFact(old.context.inventory.ports.patroni)
     is_alone = len(names) == 1
-    positions = {} if is_alone and names[0] in old.hosts else read_wal_positions(old)
-    positions = {name: position for name, position in positions.items() if name in names}
-    facts = old.refresh_facts(dict.fromkeys(names, (node,)))
-    if any((status := facts.get_or_none(node, name)) and status.is_primary for name in names):
-        return
-    if unknown := [f"{name}: {why}" for name, why in positions.items() if not isinstance(why, WalPosition)]:
-        raise Refused(
-            "cannot determine which replica of the old cluster has the latest commits",
-            detail=unknown,
-            hint="repair that host, then run kbpg upgrade undo again",
-        )
-    name = most_advanced_host(positions) or names[0]
-    if is_alone:
-        nodes.allow_single_node(old, name)
-    with suppress(HostError):  # it may have been promoted meanwhile
-        body = {"candidate": member_name(facts, node, name)}
-        request_patroni_change(old.context, old.hosts[name], "POST", "/failover", body)
+    positions = None if is_alone and names[0] in old.hosts else read_wal_positions(old)
+    # They confirm no commit, and the user has asked to return to the others' data
+    given_up = old.context.inventory.topology.replica_only
+    for _ in old.poll(WRITE_TIMEOUT):  # PostgreSQL may still be starting
+        outage = read_outage(old, positions)
+        if outage.primaries:
+            return
+        name = (outage.most_advanced_voter or outage.node(names[0])).name
+        decision = authorize(outage, Promote(name), given_up)
+        if isinstance(decision, Permit):
+            if is_alone:
+                nodes.allow_single_node(old, name)
+            with suppress(HostError):  # it may have been promoted meanwhile
+                request_promotion(old, decision)
+            return
+        cause = decision.cause
+        if decision.at_risk:
+            break
+    raise Refused(
+        f"cannot promote {name} in the old cluster: {cause}",
+        detail=describe_nodes(outage),
+        hint="repair that, then run kbpg upgrade undo again",
+    )
 
 
 # --- After an interruption ---

@@ -9,6 +9,7 @@ from kbpg.capabilities.migration.operations.sides import Sides, apply_stages, ap
 from kbpg.capabilities.migration.services import agent
 from kbpg.capabilities.migration.services.state import UpgradePhase
 from kbpg.cluster.consensus_members import read_consensus_and_disks
+from kbpg.cluster.outage.permit import permit_for_new_cluster
 from kbpg.cluster.patroni_change import patch_dynamic_config, require_quorum
 from kbpg.cluster.replica_drain import draining_replica
 from kbpg.common.errors import HostError, Refused
@@ -142,7 +143,7 @@ def prepare_conversion(
     host.write(record + STAGED, claim_record(context), owner="0:0", mode=0o600)
     # The new container needs this file, which a cluster from an earlier kbpg lacks
     host.write(f"{paths.patroni_dir}/{NODE_ZIP}", node_zip(), owner=OWNER, mode=0o600)
-    allow_first_primary(context, host)
+    allow_first_primary(new, permit_for_new_cluster(name))
     client = agent.install_agent(host, CONVERTER)
     request = Convert(settings, replica)
     convert = client.command_line(request)

@@ -141,5 +141,5 @@ def ensure_other_primary(sides: Sides) -> None:
     if not _has_primary(other):
         # The node ignores and removes this permission if the store has its keys
         with suppress(Refused):
-            allow_first_primary(other.context, other.hosts[choose_first_primary(other)])
+            allow_first_primary(other, choose_first_primary(other))
     await_primary(other)

@@ -1,7 +1,6 @@
 """Preflight checks of a db host's data directory, and of what is fixed once the cluster is initialized."""
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any
 
 from kbpg.cluster.outage.reader import OutageReader
@@ -173,7 +172,7 @@ def _find_outage(subject: PreflightSubject) -> Outage | None:
     if context is None or not recorded or has_primary:
         return None
     unreachable = frozenset(name for name in context.host_names if facts.get_error(SystemFact(), name))
-    return replace(OutageReader(context, facts, unreachable).read(), primaries=())
+    return OutageReader(context, facts, unreachable).read()
 
 
 def check_majority_has_data(subject: PreflightSubject) -> PreflightProblem | None:
