@@ -4,6 +4,7 @@ titled() { grep -sl "^postgres: [^ ]*: $1" /proc/[0-9]*/cmdline | cut -d / -f 3;
 case $1 in
   primary) pids="$(head -n 1 "$PGDATA/postmaster.pid") $(titled walsender)" ;;
   replay) pids=$(titled startup) ;;
+  checkpointer) pids=$(titled checkpointer) ;;
   *)
     # A drill's failover must not count towards the limit that prevents flapping
     rm -f /run/postgresql/fencings

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Removes the chains that block-peers.sh and block-ports.sh added.
+# Removes the chains that block-packets.sh and block-ports.sh added.
 for program in iptables ip6tables; do
   "$program" -w -S 2>/dev/null | awk -v prefix="$1" '$1 == "-N" && index($2, prefix) == 1 { print $2 }' |
   while read -r chain; do

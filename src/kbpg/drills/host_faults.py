@@ -196,15 +196,28 @@ CHAIN_PREFIX = "KBPG-DRILL"
 BLOCK_EXPIRY = 180
 """Seconds after which the host removes the rules by itself."""
 
-_BLOCK_PEERS_SCRIPT = load_host_script("block-peers.sh")
+_BLOCK_PACKETS_SCRIPT = load_host_script("block-packets.sh")
 _BLOCK_PORTS_SCRIPT = load_host_script("block-ports.sh")
 _UNBLOCK_SCRIPT = load_host_script("unblock.sh")
 
 
 def block_peer_traffic(host: Writer, peers: list[str]) -> None:
     """Drop all packets from and to the addresses `peers`. Raises `HostError`."""
+    _block_packets(host, *(f"{direction} {peer}" for peer in peers for direction in ("-s", "-d")))
+
+
+def block_connection(host: Writer, server: str, server_port: int, client_port: int) -> None:
+    """Drop the packets of one TCP connection from this host to the address `server`. Raises `HostError`."""
+    _block_packets(
+        host,
+        f"-p tcp -s {server} --sport {server_port} --dport {client_port}",
+        f"-p tcp -d {server} --dport {server_port} --sport {client_port}",
+    )
+
+
+def _block_packets(host: Writer, *matches: str) -> None:
     chain = f"{CHAIN_PREFIX}-{secrets.token_hex(3)}"
-    host.run(["sh", "-c", _BLOCK_PEERS_SCRIPT, "kbpg-drill", chain, str(BLOCK_EXPIRY), *peers])
+    host.run(["sh", "-c", _BLOCK_PACKETS_SCRIPT, "kbpg-drill", chain, str(BLOCK_EXPIRY), *matches])
 
 
 def block_outgoing_ports(host: Writer, ports: list[int], seconds: float) -> None:

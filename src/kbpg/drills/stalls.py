@@ -28,6 +28,11 @@ def freeze_replay(drill_cluster: DrillCluster, target: str) -> None:
     drill_cluster.links.call_on_host(target, lambda host: _signal(host, "replay", seconds))
 
 
+def freeze_checkpointer(host: Writer, seconds: int) -> None:
+    """As on a slow disk, checkpoints take this much longer, and the checkpointer reloads no setting meanwhile."""
+    _signal(host, "checkpointer", seconds)
+
+
 def resume_processes(host: Writer) -> None:
     _signal(host, "resume")
 

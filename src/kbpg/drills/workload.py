@@ -317,9 +317,9 @@ class RowVerification:
             "rows written to the restored data still exist after the undo": self.aside_there,
         }
         found = [f"{count} {what}" for what, count in counts.items() if count]
-        return [*found, *self._describe_timeline_overlaps()]
+        return [*found, *self.describe_timeline_overlaps()]
 
-    def _describe_timeline_overlaps(self) -> Iterable[str]:
+    def describe_timeline_overlaps(self) -> Iterable[str]:
         """Yield a message for each timeline on which a write was acknowledged after the next one had begun.
 
         The hosts' clocks agree to within `prepare.max_clock_skew`; lab hosts share one clock.

@@ -42,3 +42,12 @@ def test_the_soak_continues_with_a_new_ca_and_restored_info_files(cluster):
 def test_the_soak_continues_after_outdated_files_and_a_lost_store(cluster):
     result = cluster.json(*soak_command(cluster, {"outdated-files", "store-loss"}, 2))
     assert [each["outcome"] for each in (*result["events"], *result["restores"])] == ["ok"] * 3
+
+
+def test_no_commit_is_lost_in_a_failover_with_a_lagging_replica(cluster):
+    result = cluster.json(
+        "drill", "soak", "overlap-failover", "--seed", "1", "--events", "1", "--restores", "1"
+    )
+    assert [each["outcome"] for each in (*result["events"], *result["restores"])] == ["ok", "ok"]
+    assert result["lagging_promotions"]["tried"] == 1
+    assert not any("KBPG-DRILL" in rules for rules in cluster.everywhere("iptables -S", cluster.db).values())

@@ -10,7 +10,7 @@ from tests.lab.soak_seeds import available_events, soak_command
 from kbpg.drills.lab.images import ensure_base_images
 from kbpg.drills.lab.standin_postgresql import PORTABLE_PGVECTOR
 
-pytestmark = pytest.mark.timeout(3600)
+pytestmark = pytest.mark.timeout(4200)
 
 RUNS = [
     pytest.param(seed, marks=pytest.mark.layout(layout), id=f"{layout}-{seed}")
@@ -41,7 +41,7 @@ def installed(bare):
 
 def assert_soak_passes(lab, seed, *limit):
     """Return the names of the events."""
-    ran = lab.kbpg("drill", "soak", "--seed", str(seed), *limit, "--json", timeout=3000)
+    ran = lab.kbpg("drill", "soak", "--seed", str(seed), *limit, "--json", timeout=3600)
     print(ran.err)
     assert ran.code == 0, ran.output
     result = json.loads(ran.out)
@@ -69,6 +69,28 @@ def test_restores_match_the_ledger(installed, seed):
 )
 def test_thirty_minutes(installed, seed):
     assert_soak_passes(installed, seed, "--minutes", "30")
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(1, marks=pytest.mark.layout("etcd"), id="etcd-1"),
+        pytest.param(2, marks=pytest.mark.layout("etcd"), id="etcd-2"),
+        pytest.param(3, marks=pytest.mark.layout("raft"), id="raft-3"),
+    ],
+)
+def test_thirty_minutes_of_overlapping_faults(bare, seed):
+    """Without backups, because a replica that is behind could fetch its WAL from the archive."""
+    bare.apply()
+    ran = bare.kbpg(
+        "drill", "soak", "overlap", "--seed", str(seed), "--minutes", "30", "--json", timeout=3000
+    )
+    print(ran.err)
+    assert ran.code == 0, ran.output
+    result = json.loads(ran.out)
+    print(len(result["events"]), "rounds,", result["acknowledged"], "commits,", result["lagging_promotions"])
+    assert result["lagging_promotions"]["tried"] > 0
+    bare.assert_healthy()
 
 
 @pytest.mark.layout("backup")

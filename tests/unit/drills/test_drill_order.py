@@ -207,7 +207,7 @@ def test_invalid_state_file_is_reported_and_blocks_nothing(tmp_path: Path, text:
 @pytest.mark.parametrize(
     "script",
     [
-        host_faults._BLOCK_PEERS_SCRIPT,
+        host_faults._BLOCK_PACKETS_SCRIPT,
         host_faults._BLOCK_PORTS_SCRIPT,
         host_faults._UNBLOCK_SCRIPT,
         host_faults._MOUNT_SMALL_DISK_SCRIPT,

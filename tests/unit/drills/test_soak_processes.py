@@ -6,7 +6,6 @@ import subprocess
 import pytest
 from tests.fakes.small_cluster import HOSTS, context
 
-from kbpg.capabilities.backup.drills import soak
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.common.errors import KbpgError, Refused
 from kbpg.common.prompts import SudoPasswords
@@ -42,7 +41,7 @@ def test_the_sudo_password_is_passed_in_the_environment_only(monkeypatch):
     [
         ("error: no replica is ready", "exit 1", Refused),
         ("error: no such option", "exit 2", KbpgError),
-        ("error: half done", "echo {}; exit 1", KbpgError),
+        ("error: half done", "echo {}; exit 1", commands.Incomplete),
         ("internal error: KeyError", "exit 1", KbpgError),
         ("error: unexpected KeyError", "exit 1", KbpgError),
         ("done", "echo not JSON", KbpgError),
@@ -68,7 +67,7 @@ def test_a_command_that_hangs_is_stopped(monkeypatch):
     [
         (faults._POWER_GUARD, ["docker", "start", "a"], b"", ["sleep 5", "docker start a"]),
         (faults._POWER_GUARD, ["docker", "start", "a"], b"\n", []),
-        (soak._SERVER_GUARD, ["a"], b"", ["docker stop --time 1 a", "docker start a"]),
+        (faults._CONTAINER_GUARD, ["a", "1"], b"", ["docker stop --time 1 a", "docker start a"]),
     ],
 )
 def test_guards_end_the_fault_when_their_input_closes(tmp_path, script, arguments, stdin, expected):

@@ -7,6 +7,7 @@ from collections import Counter
 from contextlib import nullcontext
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from itertools import pairwise
 from math import inf
 from types import SimpleNamespace
@@ -20,11 +21,13 @@ from tests.unit.cli.test_json_document import tables
 from kbpg.__main__ import run_command_line
 from kbpg.capabilities.backup.drills.hooks import HOOKS as BACKUP_HOOKS
 from kbpg.capabilities.registry import CAPABILITIES
-from kbpg.common.errors import NotConverged, Refused
+from kbpg.common.errors import KbpgError, NotConverged, Refused
+from kbpg.common.wait import Poll
 from kbpg.credentials.model import generate_password
 from kbpg.drills import undo
+from kbpg.drills.soak import overlaps
 from kbpg.drills.soak.checks import recovery_window_problems
-from kbpg.drills.soak.events import all_events
+from kbpg.drills.soak.events import OVERLAP_EVENTS, all_events
 from kbpg.drills.soak.inventory_changes import COPY_NAME
 from kbpg.drills.soak.ledger import format_timestamp
 from kbpg.drills.workload import INSERT_SQL
@@ -91,6 +94,22 @@ class Cluster:
         self.outage, self.gaps, self.off, self.dropped = False, [], set(), False
         self.applied, self.volume = [], "/"
         self.cuts, self.committed = Counter(), 0
+        self.primary, self.stopped, self.frozen, self.behind = "db-1", set(), set(), {}
+        self.log = []
+
+    def promote_lagging_replica(self):
+        """A correct cluster gives it the missing rows first. The caller holds the lock."""
+        ((self.primary, rows),) = self.behind.items()
+        self.timeline += -1 if self.defect == "split" else 1
+        self.cuts.update([5432, 5433, 6432])
+        if self.defect == "lagging":
+            self.rows = rows
+
+    def query(self, drill_cluster, statement):
+        if statement == overlaps._STANDBYS:
+            replicas = sorted({*self.context.db_names} - {self.primary, *self.stopped})
+            return [(name, 40000, self.timeline) for name in replicas]
+        return [("segment",)]
 
     def commit(self, at, rows, is_job=False):
         self.committed += len(rows)
@@ -132,6 +151,11 @@ class Cluster:
                 case ("credentials", "rotate", *_):
                     credentials = replace(self.context.credentials, app_password=generate_password())
                     self.context = replace(self.context, credentials=credentials)
+                case ("switchover", "--to", _) if self.behind and self.defect != "cautious":
+                    self.promote_lagging_replica()
+                case ("switchover", "--to", _) | ("restart", *_):
+                    kind = KbpgError if self.defect == "crash" else Refused
+                    raise kind("exited with code 1", detail=["error: it is behind"])
                 case ("switchover" | "reinit", *_) if self.outage or self.defect == "refusal":
                     raise Refused("exited with code 1", detail=["error: not now"])
                 case ("switchover",):
@@ -154,20 +178,56 @@ class Cluster:
 
     def power_off(self, context, controller, *names):
         self.off.update(names)
+        self.frozen.difference_update(names)
+        if self.behind and self.defect == "interrupt-overlap":
+            raise KeyboardInterrupt
+        if self.behind and self.defect != "cautious":
+            with self.lock:
+                self.promote_lagging_replica()
         self.cuts.update([5432, 5433, 6432])
         if self.defect == "interrupt" and self.outage:
             raise KeyboardInterrupt
         if self.defect == "gap" and self.outage:
             self.gaps = [{"first": "A", "last": "B"}]
 
-    def start_background(self, argv, **more):
-        self.outage = True
+
+class Host:
+    """It accepts a fault only if drill.json already says how to undo it."""
+
+    def __init__(self, cluster, name):
+        self.cluster, self.name = cluster, name
+
+    def begin(self, faults, kind):
+        recorded = undo.read_state_file(self.cluster.context.inventory.directory / ".kbpg", CAPABILITIES)
+        assert undo.UndoStep(kind, self.name) in recorded.undo
+        self.cluster.log.append(kind)
+        faults.add(self.name)
+
+    def start_background(self, argv, shown, **more):
+        if shown == "stop patroni":
+            self.begin(self.cluster.stopped, undo.UndoKind.START)
+        else:
+            self.cluster.outage = True
         return Mock()
 
     def run(self, argv, check=True):
-        if argv == ["docker", "start", "pgbackrest"]:
-            self.outage = False
-        return Mock(stdout=f"{self.volume}/kbpg-data-1\n")
+        cluster = self.cluster
+        assert self.name not in cluster.off
+        match argv:
+            case ["docker", "start", "pgbackrest"]:
+                cluster.outage = False
+            case ["docker", "start", *_]:
+                cluster.stopped.discard(self.name)
+            case [*_, "checkpointer", _]:
+                self.begin(cluster.frozen, undo.UndoKind.STALL)
+            case [*_, "resume"]:
+                cluster.frozen.discard(self.name)
+            case [*_, last] if last.endswith("--dport 5432 --sport 40000"):
+                self.begin(set(), undo.UndoKind.REJOIN)
+                cluster.behind[self.name] = cluster.rows
+            case [*_, "KBPG-DRILL"]:
+                cluster.behind.pop(self.name, None)
+        return Mock(stdout=f"{cluster.volume}/kbpg-data-1\n")
 
     def close(self):
         pass
@@ -188,14 +248,14 @@ def cluster(monkeypatch, tmp_path):
     fake.context = replace(fake.context, inventory=load(tmp_path / "inventory.yaml"))
     for name, value in {
         "cli.trying.soak.open_session_with_spinner": lambda *_: nullcontext(Mock(context=fake.context)),
-        "cli.trying.soak.reconnecting_host_links": lambda *_: ReconnectingHosts(lambda name: fake, {}),
+        "cli.trying.soak.reconnecting_host_links": lambda *_: ReconnectingHosts(partial(Host, fake), {}),
         "cli.trying.soak.read_context": lambda *_, **__: (fake.context, None),
         "cli.trying.soak.Commands": lambda *_: fake.kbpg,
         "drills.host_faults.is_lab_inventory": lambda _: True,
         "drills.host_faults.power_control_commands": lambda *_, **__: (["true"], ["true"]),
         "drills.host_faults.power_off_hosts": fake.power_off,
         "drills.host_faults.power_on_hosts": lambda _, __, *names: fake.off.difference_update(names),
-        "drills.observer.find_primary": lambda _: "db-1",
+        "drills.observer.find_primary": lambda _: fake.primary,
         "drills.stalls.await_failover": Mock(),
         "drills.undo._drop_drill_database": lambda *_: setattr(fake, "dropped", True),
         "capabilities.backup.drills.hooks.HOOKS": replace(BACKUP_HOOKS, before_soak=lambda cluster: None),
@@ -203,7 +263,9 @@ def cluster(monkeypatch, tmp_path):
         "drills.soak.runner.recreate_drill_table": Mock(),
         "drills.soak.cluster.refuse_user_data": Mock(),
         "drills.soak.cluster.health_problem": lambda _: "",
-        "drills.soak.cluster.query": lambda *_: [("segment",)],
+        "drills.soak.cluster.query": fake.query,
+        "drills.soak.overlaps.time": SimpleNamespace(sleep=lambda seconds: time.sleep(seconds / 1000)),
+        "drills.soak.overlaps.Poll": lambda seconds, _: Poll(seconds / 100, 0.005),
         "drills.soak.cluster.read_rows": lambda _, schema="": fake.copy if schema else fake.rows,
         "drills.soak.workloads.cluster": Mock(connection_limit_problem=lambda _: ""),
         "drills.soak.workloads.select_jobs": lambda *_: Selection([]),
@@ -227,7 +289,7 @@ def soak(*words):
 
 @pytest.mark.external
 def test_a_correct_cluster_passes_and_is_cleaned_up(cluster, capsys, tmp_path):
-    assert soak("--seed", "8", "--events", "70", "--restores", "30", "--json") == 0
+    assert soak("--seed", "5", "--events", "70", "--restores", "30", "--json") == 0
     output = capsys.readouterr()
     result = json.loads(output.out)
     assert "skipping the clients' dump: pg_dump 16 is neither" in output.err
@@ -298,6 +360,74 @@ def test_ctrl_c_ends_all_faults(cluster, tmp_path):
     )
 
 
+def active_faults(cluster):
+    return {*cluster.off, *cluster.stopped, *cluster.frozen, *cluster.behind}
+
+
+@pytest.mark.external
+def test_overlapping_faults_run_alone_without_backups_and_are_all_undone(cluster, capsys, tmp_path):
+    (tmp_path / "inventory.yaml").write_text(f"cluster: {{name: kb}}\n{HOSTS}")
+    cluster.context = replace(cluster.context, inventory=load(tmp_path / "inventory.yaml"))
+    assert soak("overlap", "--events", "8", "--json") == 0
+    result = json.loads(capsys.readouterr().out)
+    assert Counter(each["name"] for each in result["events"]) == {event.name: 2 for event in OVERLAP_EVENTS}
+    assert result["restores"] == []
+    assert {*cluster.log} == {undo.UndoKind.START, undo.UndoKind.STALL, undo.UndoKind.REJOIN}
+    assert not active_faults(cluster)
+
+
+@pytest.mark.external
+@pytest.mark.parametrize(("defect", "moved"), [("", 2), ("cautious", 0)])
+def test_the_promotions_of_a_lagging_replica_are_counted(cluster, capsys, defect, moved):
+    cluster.defect = defect
+    assert soak("overlap-failover", "overlap-rejoin", "--events", "2") == 0
+    expected = f"2 rounds tried to move the primary to a replica that was behind, and {moved} did"
+    assert expected in capsys.readouterr().out
+
+
+@pytest.mark.external
+@pytest.mark.parametrize(
+    ("event", "defect", "message"),
+    [
+        ("overlap-switchover", "lagging", "lost rows"),
+        ("overlap-failover", "lagging", "lost rows"),
+        ("overlap-rejoin", "lagging", "lost rows"),
+        ("overlap-restart", "crash", "exited with code 1"),
+    ],
+)
+def test_overlapping_faults_find_a_defect_and_are_undone(cluster, capsys, event, defect, message):
+    cluster.defect = defect
+    assert soak(event, "--events", "10", "--json") == 1
+    result = json.loads(capsys.readouterr().out)
+    assert message in "\n".join(result["problems"])
+    assert result["lagging_promotions"]["moved"] == (defect == "lagging")
+    assert not active_faults(cluster)
+
+
+@pytest.mark.external
+def test_commits_on_an_earlier_timeline_fail_the_test(cluster, capsys):
+    cluster.defect, cluster.timeline = "split", 2
+    assert soak("overlap-failover", "--events", "1") == 1
+    assert "two primaries accepted writes" in capsys.readouterr().err
+
+
+@pytest.mark.external
+def test_ctrl_c_ends_overlapping_faults(cluster):
+    cluster.defect = "interrupt-overlap"
+    assert soak("overlap-rejoin") == 130
+    assert not active_faults(cluster)
+
+
+@pytest.mark.external
+def test_a_strict_cluster_shrinks_to_one_host(cluster, monkeypatch, tmp_path):
+    (tmp_path / "inventory.yaml").write_text(f"cluster: {{name: kb, synchronous: strict}}\n{BACKUP}{HOSTS}")
+    cluster.context = replace(cluster.context, inventory=load(tmp_path / "inventory.yaml"))
+    events = [event for event in all_events(CAPABILITIES) if event.name == "shrink-and-grow"]
+    monkeypatch.setattr("kbpg.cli.trying.soak.all_events", lambda _: events)
+    assert soak("--events", "1") == 0
+    assert cluster.applied == [("raft", 1), "original"]
+
+
 @pytest.mark.parametrize(
     ("settings", "words", "message"),
     [
@@ -305,6 +435,7 @@ def test_ctrl_c_ends_all_faults(cluster, tmp_path):
         ("}\n", "soak --confirm kb", "no `backup:`"),
         (", synchronous: 'off'}\n" + BACKUP, "soak --confirm kb", "cluster.synchronous is off"),
         ("}\n", "soak switchover", "cannot be combined"),
+        ("}\n", "soak overlap-failover --confirm kb", "does not set drills.power_off"),
         ("}\n", "--events 3", "only to kbpg drill soak"),
     ],
 )

@@ -112,7 +112,7 @@ def drill(
     temporary database. Exit code 1 if an acknowledged row is lost or the cluster does not recover.
 
     soak mixes faults, backups, password rotations and restores on a cluster without user data, then compares
-    restores to random targets with the commits that clients saw.
+    restores to random targets with the commits that clients saw. soak overlap runs only its overlapping faults.
 
     workloads injects no fault. It runs bulk loads, dumps, long reports and other heavy work, and exits with code 1
     on any disconnection, error or role change.
@@ -129,8 +129,8 @@ def drill(
             )
         raise typer.Exit(run_workloads(ctx.obj, minutes, confirmation, control=control))
     if "soak" in order.names:
-        if len(order.names) > 1 or times != 1 or report or clients != ClientMix.pooled:
-            raise UsageError("soak cannot be combined with other drills, --times, --report or --clients")
+        if times != 1 or report or clients != ClientMix.pooled:
+            raise UsageError("soak cannot be combined with --times, --report or --clients")
         raise typer.Exit(run_soak(ctx.obj, order, confirmation, events, restores))
     if events or restores:
         raise UsageError("--events and --restores apply only to kbpg drill soak")

@@ -1,6 +1,7 @@
 """`kbpg drill soak`: its preconditions, progress lines and result."""
 
 import secrets
+from collections.abc import Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Any
@@ -16,10 +17,10 @@ from kbpg.drills import undo
 from kbpg.drills.observer import DrillCluster, reconnecting_host_links
 from kbpg.drills.run import RANDOM_MINUTES, DrillRequest, require_lab_or_confirmation
 from kbpg.drills.soak.commands import Commands
-from kbpg.drills.soak.events import all_events, skipped_events
+from kbpg.drills.soak.events import OVERLAP_EVENTS, all_events, skipped_events
 from kbpg.drills.soak.faults import Faults
 from kbpg.drills.soak.runner import Plan, Record, Result, Runner
-from kbpg.drills.soak.state import Soak
+from kbpg.drills.soak.state import Event, Soak
 from kbpg.engine.context import Context
 from kbpg.engine.needs import READ_ALL_HOSTS, Access, Needs
 from kbpg.engine.options import Options
@@ -37,11 +38,12 @@ def run_soak(
     options: Options, order: DrillRequest, confirmation: str, events: int | None, restores: int | None
 ) -> int:
     """Run the soak test, print its result and return the exit code. Raises `KbpgError` if it cannot start."""
+    named = _named_events(order.names)
     inventory = load(options.inventory_path)
     started = datetime.now(UTC)
     lab = require_lab_or_confirmation(inventory, confirmation)
-    if inventory.backup is None:
-        raise UsageError("soak: the inventory has no `backup:`")
+    if inventory.backup is None and not named:
+        raise UsageError("soak: the inventory has no `backup:`", hint="kbpg drill soak overlap needs none")
     if not (inventory.has_failover or inventory.site):
         raise UsageError("soak: the cluster has no replica to fail over to")
     if inventory.cluster.synchronous == "off":
@@ -49,10 +51,17 @@ def run_soak(
             "soak: cluster.synchronous is off, so any failover may lose acknowledged commits",
             hint="set it to quorum or strict",
         )
-    skipped = skipped_events(inventory, options.capabilities, lab=lab)
+    selected = named or all_events(options.capabilities)
+    reasons = skipped_events(inventory, options.capabilities, lab=lab)
+    skipped = {event.name: reasons[event.name] for event in selected if event.name in reasons}
+    if len(skipped) == len(selected):
+        raise UsageError(
+            "soak: none of these events can run",
+            detail=[f"{name}: {reason}" for name, reason in skipped.items()],
+        )
     plan = Plan(
         seed=secrets.randbelow(1_000_000) if order.seed is None else order.seed,
-        events=[event for event in all_events(options.capabilities) if event.name not in skipped],
+        events=[event for event in selected if event.name not in skipped],
         minutes=order.minutes or (None if events else RANDOM_MINUTES),
         max_events=events,
         restores=restores or DEFAULT_RESTORE_COUNT,
@@ -66,8 +75,19 @@ def run_soak(
             kept = f"database {DRILL_DATABASE} and any pre-restore data are kept for inspection"
             console.log_line(f"{kept}; before the next soak test, run kbpg restore discard", Style.HINT)
         document = soak_result_to_json(inventory, started, plan.seed, skipped, result)
-        console.report(document, [_format_summary(plan.seed, result)])
+        console.report(document, [_format_summary(plan.seed, result), _format_lagging_promotions(result)])
     return int(Exit.FAILED if result.problems else Exit.OK)
+
+
+def _named_events(arguments: Sequence[str]) -> list[Event]:
+    """Return the events that the arguments besides `soak` select. Raises `UsageError`."""
+    names = [event.name for event in OVERLAP_EVENTS]
+    if not {*arguments} <= {"soak", "overlap", *names}:
+        raise UsageError(
+            "soak cannot be combined with other drills",
+            hint=f"to run only some of its events, add overlap, or any of {', '.join(names)}",
+        )
+    return [event for event in OVERLAP_EVENTS if "overlap" in arguments or event.name in arguments]
 
 
 def _connect_and_run_soak(options: Options, console: Console, plan: Plan, *, lab: bool) -> Result:
@@ -118,6 +138,12 @@ def _format_summary(seed: int, result: Result) -> Line:
         f"{format_count(result.acknowledged, 'commit')} acknowledged",
         Style.BAD if result.problems else Style.GOOD,
     )
+
+
+def _format_lagging_promotions(result: Result) -> Line:
+    counts = result.lagging_promotions
+    tried = format_count(counts.tried, "round")
+    return Line(f"{tried} tried to move the primary to a replica that was behind, and {counts.moved} did")
 
 
 def soak_result_to_json(

@@ -15,7 +15,7 @@ from kbpg.credentials.rotation import ROTATABLE_PASSWORDS
 from kbpg.drills.soak import cluster
 from kbpg.drills.soak.ledger import format_timestamp
 from kbpg.drills.soak.state import Soak
-from kbpg.drills.workload import TABLE
+from kbpg.drills.workload import TABLE, compare_attempts_with_rows
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.operations import password_verification
 
@@ -32,6 +32,13 @@ def check_live_rows(soak: Soak) -> None:
     until = soak.server_time_after_commits()
     if mismatches := soak.ledger().mismatches(rows, since, until):
         raise KbpgError(f"table public.{TABLE} on the primary does not match the ledger", detail=mismatches)
+
+
+def check_single_primary(soak: Soak, since: float) -> None:
+    """Check that no two timelines acknowledged commits at once. No cutover may lie after `since`."""
+    writes = compare_attempts_with_rows(soak.clients.acknowledged_since(since), rows=())
+    if overlaps := list(writes.describe_timeline_overlaps()):
+        raise KbpgError("two primaries accepted writes at the same time", detail=overlaps)
 
 
 def check_restore(soak: Soak, target: float, *options: str) -> int:

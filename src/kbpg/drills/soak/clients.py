@@ -3,7 +3,7 @@
 from kbpg.common.errors import NotConverged
 from kbpg.common.wait import Poll
 from kbpg.drills.soak.ledger import Commit, commits_of
-from kbpg.drills.workload import Attempt, Client
+from kbpg.drills.workload import AccessPath, Attempt, AttemptOutcome, Client
 from kbpg.drills.workloads import mixed
 from kbpg.drills.workloads.impact import ClientKind
 
@@ -12,6 +12,15 @@ class Clients(mixed.MixedWorkload):
     def commits(self) -> list[Commit]:
         """Return all commits so far, except those in flight."""
         return [commit for client in self.clients for commit in commits_of(list(client.attempts))]
+
+    def acknowledged_since(self, since: float) -> list[Attempt]:
+        """Return the acknowledged writes that began after this time on `clock`."""
+        writes = self.attempts(AccessPath.POOLED, AccessPath.DIRECT)
+        return [
+            each
+            for each in writes
+            if each.rows and each.begun > since and each.outcome is AttemptOutcome.ACKNOWLEDGED
+        ]
 
     def await_commits(self) -> Attempt:
         """Wait until every writer has begun and committed a new transaction, and return the newest.

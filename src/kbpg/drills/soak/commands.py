@@ -22,6 +22,10 @@ INTERRUPT_TIMEOUT = 30.0
 """Seconds for an interrupted command to clean up."""
 
 
+class Incomplete(KbpgError):
+    """A command printed its result, and exited with code 1 because that lists problems."""
+
+
 class Commands:
     """Runs commands with the global options of this one. With `--verbose`, `log` receives their standard error."""
 
@@ -38,7 +42,8 @@ class Commands:
     def __call__(self, *words: str) -> Any:
         """Run a command and return its JSON output.
 
-        Raises `Refused` if it exits with code 1, an ordinary error message and no result, otherwise `KbpgError`.
+        If it exits with code 1, raises `Incomplete` after a result, and `Refused` after only an ordinary error
+        message. Raises `KbpgError` for any other failure.
         """
         code, output, errors = self._execute(words)
         command = shlex.join(("kbpg", *words))
@@ -57,7 +62,11 @@ class Commands:
         ordinary = any(
             line.startswith("error: ") and not line.startswith("error: unexpected ") for line in lines
         )
-        kind = Refused if code == Exit.FAILED and ordinary and not output else KbpgError
+        kind = KbpgError
+        if code == Exit.FAILED and output:
+            kind = Incomplete
+        elif code == Exit.FAILED and ordinary:
+            kind = Refused
         raise kind(f"`{command}` exited with code {code}", detail=[*lines, *output.splitlines()])
 
     def _execute(self, words: Sequence[str]) -> tuple[int | None, str, str]:

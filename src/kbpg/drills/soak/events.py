@@ -9,7 +9,7 @@ from kbpg.common.errors import KbpgError, Refused
 from kbpg.credentials import storage
 from kbpg.drills import host_faults, stalls
 from kbpg.drills.hooks import DrillHooks, with_additions
-from kbpg.drills.soak import cluster, data_moves, inventory_changes, outdated_files, workloads
+from kbpg.drills.soak import cluster, data_moves, inventory_changes, outdated_files, overlaps, workloads
 from kbpg.drills.soak.state import Event, Soak
 from kbpg.drills.undo import BOOT_TIMEOUT
 from kbpg.drills.workloads.impact import Impact
@@ -157,6 +157,24 @@ def _store_loss_skip_reason(inventory: Inventory, lab: bool) -> str:
     return "" if lab else "an interruption would leave the cluster without a primary"
 
 
+OVERLAP_EVENTS = (
+    Event.without_faults("overlap-switchover", overlaps.switch_over_to_lagging_replica, impact=Impact.OUTAGE),
+    Event.without_faults("overlap-restart", overlaps.restart_with_lagging_replica, impact=Impact.OUTAGE),
+    Event.without_faults(
+        "overlap-failover",
+        overlaps.fail_over_to_lagging_replica,
+        _skip_reason_without_power_control,
+        impact=Impact.OUTAGE,
+    ),
+    Event.without_faults(
+        "overlap-rejoin",
+        overlaps.fail_over_to_rejoined_replica,
+        _skip_reason_without_power_control,
+        impact=Impact.OUTAGE,
+    ),
+)
+"""They need no backups, and can run without the other events."""
+
 CORE_EVENTS = (
     Event("wal-switch", _switch_wal, count=5),
     Event(
@@ -214,6 +232,7 @@ CORE_EVENTS = (
     Event.without_faults(
         "move-data", data_moves.move_to_other_volume, data_moves.skip_reason, impact=Impact.SESSIONS
     ),
+    *OVERLAP_EVENTS,
 )
 
 

@@ -35,9 +35,14 @@ def replace_images_and_back(soak: Soak, random: Random) -> str:
 
 
 def shrink_and_grow(soak: Soak, random: Random) -> str:
+    def with_one_host(settings: Any) -> object:
+        """A single host cannot have `synchronous: strict`, so it gets the default."""
+        cluster = {key: value for key, value in settings["cluster"].items() if key != "synchronous"}
+        return {**settings, "cluster": cluster, "db": [settings["db"][index]]}
+
     names = soak.drill_cluster.context.db_names
     index = names.index(random.choice(soak.drill_cluster.context.topology.voters))
-    _apply_and_revert(soak, lambda settings: {**settings, "db": [settings["db"][index]]})
+    _apply_and_revert(soak, with_one_host)
     return f"to {names[index]} alone, and back"
 
 
@@ -66,8 +71,6 @@ def skip_reason_for_migration(inventory: Inventory, lab: bool) -> str:
 
 
 def skip_reason_for_shrinking(inventory: Inventory, lab: bool) -> str:
-    if inventory.cluster.synchronous == "strict":
-        return "cluster.synchronous: strict needs a replica"
     return "" if lab else "it would leave the cluster without replicas"
 
 

@@ -17,7 +17,7 @@ from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.run import recreate_drill_database, recreate_drill_table
 from kbpg.drills.soak import checks, cluster
 from kbpg.drills.soak.schedule import Step, schedule
-from kbpg.drills.soak.state import Event, Soak
+from kbpg.drills.soak.state import Event, LaggingPromotions, Soak
 from kbpg.drills.workloads.impact import Impact
 from kbpg.drills.workloads.mixed import create_dumped_table
 from kbpg.engine.lock import to_user_error
@@ -63,6 +63,7 @@ class Result:
     restores: list[Record] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     acknowledged: int = 0
+    lagging_promotions: LaggingPromotions = field(default_factory=LaggingPromotions)
     seconds: float = 0.0
 
 
@@ -74,7 +75,8 @@ class Runner:
         self._plan = plan
         self._state = state
         self._report = report
-        self._result = Result()
+        self._result = Result(lagging_promotions=soak.lagging_promotions)
+        self._has_backups = soak.drill_cluster.context.inventory.backup is not None
         self._began = time.monotonic()
         self._is_recovering = False
         """Whether client errors may still be due to an outage."""
@@ -89,6 +91,8 @@ class Runner:
             self._set_up()
             self._run_events()
             self._run_final_checks()
+            if self._has_backups:
+                self._verify_restores()
             self._clean_up()
         except Exception as error:  # noqa: BLE001 (any failure is reported with the events that led to it)
             result.problems += to_user_error(error).lines()
@@ -112,6 +116,11 @@ class Runner:
         for kind, reason in soak.clients.skipped.items():
             soak.drill_cluster.report(f"skipping the clients' {kind}: {reason}")
         soak.clients.observe()  # forgets the reports that began before their table was replicated
+        if self._has_backups:
+            self._take_first_backup()
+
+    def _take_first_backup(self) -> None:
+        soak = self._soak
         soak.kbpg("backup")
         listing = soak.kbpg("backup", "list")
         soak.old_gaps = {gap["first"] for gap in listing.get("gaps", ())}
@@ -184,15 +193,16 @@ class Runner:
         for hooks in soak.drill_cluster.context.capabilities.hooks(DrillHooks):
             hooks.after_soak(soak)
         soak.clients.stop()
-        checks.check_recovery_window(soak)
+        if self._has_backups:
+            checks.check_recovery_window(soak)
         checks.check_promises(soak)
-        soak.drill_cluster.report(
-            f"healthy and no gap in the recovery window after {self._elapsed(began):.1f} s"
-        )
+        soak.drill_cluster.report(f"the final checks passed after {self._elapsed(began):.1f} s")
+
+    def _verify_restores(self) -> None:
         for target in islice(self._recovery_targets(), self._plan.restores):
             with self._record_step(self._result.restores, "verify") as record:
                 record.detail = checks.format_recovery_target(target)
-                record.detail += f": {checks.check_restore(soak, target)} rows"
+                record.detail += f": {checks.check_restore(self._soak, target)} rows"
                 record.outcome = "ok"
 
     def _recovery_targets(self) -> Iterator[float]:

@@ -17,6 +17,14 @@ from kbpg.inventory.model import Inventory
 
 
 @dataclass
+class LaggingPromotions:
+    """How many rounds tried to move the primary while a replica lacked acknowledged commits, and moved it there."""
+
+    tried: int = 0
+    moved: int = 0
+
+
+@dataclass
 class Soak:
     """`kbpg` runs a command and returns its JSON output; `read_context` reads the credentials again."""
 
@@ -41,6 +49,7 @@ class Soak:
         self.outage_end: float | None = None
         self.rebooted: set[str] = set()
         """The hosts that the current event has rebooted. Each may be a proxy too."""
+        self.lagging_promotions = LaggingPromotions()
 
     def server_time_after_commits(self) -> float:
         """Return the server's time, once every client has committed again. Raises `NotConverged`."""

@@ -5,12 +5,12 @@ from random import Random
 from psycopg.sql import SQL
 
 from kbpg.capabilities.backup.drills.backups import repository_ports
-from kbpg.common.local import detached_script
 from kbpg.drills import host_faults
 from kbpg.drills.soak import checks, cluster
+from kbpg.drills.soak.faults import stop_container
 from kbpg.drills.soak.ledger import Cutover, format_timestamp
 from kbpg.drills.soak.state import Event, Soak
-from kbpg.drills.undo import BOOT_TIMEOUT, UndoStep
+from kbpg.drills.undo import UndoStep
 from kbpg.drills.workloads.impact import Impact
 from kbpg.engine.transport.host import BackgroundProcess, Writer
 from kbpg.inventory.model import Inventory
@@ -22,15 +22,6 @@ MAX_OUTAGE_SECONDS = 120.0
 """Seconds that an outage is expected to last at most; `host_faults.block_outgoing_ports` adds its own margin."""
 MIN_DELAY = 60
 """Seconds. A replica with less could pass the target before the restore has paused it."""
-_MARKER = "kbpg-drill:stopped"
-# It starts the server again when its standard input closes
-_SERVER_GUARD = f"""
-trap '' HUP PIPE
-docker stop --time 1 "$1" >/dev/null || exit
-echo {_MARKER}
-cat >/dev/null
-docker start "$1" >/dev/null 2>&1
-"""
 
 
 def _stop_repository(soak: Soak, random: Random) -> str:
@@ -41,10 +32,7 @@ def _stop_repository(soak: Soak, random: Random) -> str:
     ports = [port for port in repository_ports(inventory) if not server or port != inventory.ports.backup]
 
     def stop_server(host: Writer) -> BackgroundProcess:
-        argv = detached_script(_SERVER_GUARD, "kbpg-drill", repository_server_name(context))
-        return host.start_background(
-            argv, shown="stop the repository server", marker=_MARKER, timeout=BOOT_TIMEOUT
-        )
+        return stop_container(host, repository_server_name(context), seconds=1)
 
     def drop_packets(host: Writer) -> None:
         host_faults.block_outgoing_ports(host, ports, MAX_OUTAGE_SECONDS)

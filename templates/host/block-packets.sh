@@ -1,5 +1,5 @@
 #!/bin/sh
-# Drops all traffic with the given peers except SSH, for a limited time.
+# Drops the packets that one of the given iptables matches selects, except SSH, for a limited time.
 set -e
 chain=$1 longest=$2; shift 2
 iptables -w -N "$chain"
@@ -7,9 +7,9 @@ for port in $(sshd -T 2>/dev/null | awk '$1 == "port" { print $2 }' || true) 22;
   iptables -w -A "$chain" -p tcp --dport "$port" -j RETURN
   iptables -w -A "$chain" -p tcp --sport "$port" -j RETURN
 done
-for peer; do
-  iptables -w -A "$chain" -s "$peer" -j DROP
-  iptables -w -A "$chain" -d "$peer" -j DROP
+for match; do
+  # shellcheck disable=SC2086
+  iptables -w -A "$chain" $match -j DROP
 done
 setsid sh -c '
   sleep "$1"
