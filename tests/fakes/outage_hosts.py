@@ -130,7 +130,15 @@ class OutageHosts:
     def report_up(self, proxy: str, *names: str, backend: str = "replicas") -> None:
         """HAProxy has these servers up, and the other db hosts down."""
         statuses = {host.name: "DOWN" for host in self.context.inventory.db} | dict.fromkeys(names, "UP")
-        servers = tuple(Server(backend, name, status, "L7OK") for name, status in statuses.items())
+        servers = tuple(
+            Server(backend, name, status, "L7OK" if status == "UP" else "L4CON")
+            for name, status in statuses.items()
+        )
+        self.put(proxy, HaproxyFact(self.context.inventory.ports.stats), servers)
+
+    def report_down(self, proxy: str, name: str, check: str) -> None:
+        """HAProxy has this result for the server, and sends it no writes."""
+        servers = (Server("primary", name, "DOWN", check),)
         self.put(proxy, HaproxyFact(self.context.inventory.ports.stats), servers)
 
     # --- The store ---

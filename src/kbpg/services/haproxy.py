@@ -56,6 +56,16 @@ class Server:
         return self.status.startswith(("UP", "no check"))
 
     @property
+    def has_responded(self) -> bool:
+        """Return whether Patroni answered the last health check, even if it failed."""
+        return self.check.startswith(("L7OK", "L7STS", "L7RSP"))
+
+    @property
+    def reports_primary_role(self) -> bool:
+        """Return whether it runs as a primary, with or without the leader lock. Only the status shows the lock."""
+        return self.proxy == "primary" and (self.is_up or self.check.startswith("L7STS"))
+
+    @property
     def is_coming_up(self) -> bool:
         """Return whether it is down but passed its latest health checks, and so is about to come up.
 

@@ -48,7 +48,7 @@ def test_no_replica_is_promoted_while_the_proxies_reach_the_primary(cluster, sto
             assert [role(cluster, host) for host in replicas] == ["replica", "replica"]
             assert psql(cluster, primary, "select pg_is_in_recovery()") == "f"
             assert code == 1
-            assert f"reports {primary} as up" in terminal.output
+            assert "is running and may be the primary" in " ".join(terminal.output.split())
             assert "no data loss" not in terminal.output
             assert "power it off" in " ".join(terminal.output.split())
 

@@ -261,6 +261,29 @@ def test_haproxy_reveals_a_host_that_is_out_of_reach(cluster, fault, server):
     assert evidence == "HAProxy on px-2 reports db-1 as up, so it is running and may be the primary"
 
 
+@pytest.mark.parametrize(
+    ("check", "is_running", "is_primary"),
+    [
+        ("L7STS Service Unavailable", True, True),
+        ("L7RSP HTTP content check did not match", True, False),
+        ("L4CON Patroni is unreachable", False, False),
+        ("L7TOUT", False, False),
+    ],
+)
+def test_a_failed_health_check_may_reveal_a_host_too(cluster, check, is_running, is_primary):
+    cluster.disconnect("db-1")
+    cluster.report_down("px-2", "db-1", check)
+    outage = cluster.read()
+    assert (bool(outage.answering_hosts), outage.has_primary_out_of_reach) == (is_running, is_primary)
+
+
+def test_a_proxy_that_is_not_connected_or_has_no_statistics_is_unchecked(cluster):
+    assert cluster.read().unchecked_proxies == ()
+    cluster.disconnect("px-1")
+    cluster.answers["px-2"].clear()
+    assert cluster.read().unchecked_proxies == ("px-1", "px-2")
+
+
 def test_a_host_that_kbpg_can_stop_is_not_out_of_reach(cluster):
     cluster.hang_patroni("db-1")
     cluster.report_up("px-1", "db-1")

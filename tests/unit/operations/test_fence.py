@@ -73,11 +73,12 @@ def test_no_primary_is_fenced_if_more_is_at_risk_than_at_the_prompt():
 
 @pytest.fixture
 def fenced(monkeypatch, clock):
-    """db-1 has been killed in a pause. Its host is a proxy too, and the session has connected to neither."""
+    """db-1 has been killed in a pause. Its Patroni still answers one proxy. The other is not connected."""
     cluster = OutageHosts()
     cluster.disconnect("db-1", "px-1")
     for name in ("db-2", "db-3"):
         cluster.set_status(name, paused=True)
+    cluster.report_down("px-2", "db-1", "L7RSP")
     cluster.promoted = []
     monkeypatch.setattr(failover, "read_wal_positions", lambda _: cluster.positions)
     monkeypatch.setattr(failover, "request_promotion", lambda _, permit: cluster.promoted.append(permit))

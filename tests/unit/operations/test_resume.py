@@ -84,6 +84,15 @@ def test_a_primary_that_only_the_proxies_reach_prevents_both(cluster):
     assert authorize(cluster.read(), Promote("db-2"), DATABASES).cause == refusal(cluster)
 
 
+def test_so_does_one_that_has_lost_the_lock(cluster):
+    cluster.disconnect("db-1")
+    cluster.report_sync(*ALL_CONFIRM)
+    cluster.report_down("px-2", "db-1", "L7STS Service Unavailable")
+    assert refusal(cluster).startswith("db-1 answers HAProxy's health checks")
+    assert authorize(cluster.read(), Promote("db-2"), DATABASES).cause == refusal(cluster)
+    assert "power it off" in advice(cluster)
+
+
 def test_a_proxy_that_was_not_checked_may_have_a_primary(cluster):
     cluster.disconnect("db-1", "px-2")
     cluster.report_sync(*ALL_CONFIRM)

@@ -107,7 +107,10 @@ def permit_for_new_cluster(node: str) -> Permit:
 
 
 def _promote(outage: Outage, action: Promote, given_up: Collection[str]) -> Permit | Denial:
-    if denial := _running_primary(outage) or find_hidden_primary(outage) or _several_clusters(outage):
+    rival = (
+        _running_primary(outage) or _unseen_primary(outage, action.fenced) or _unresponsive_primary(outage)
+    )
+    if denial := rival or _several_clusters(outage):
         return denial
     if outage.store not in (Store.WORKING, Store.NO_KEYS):
         return Denial(Reason.UNUSABLE_STORE, f"{outage.store_problem}, so no node can take the leader lock")
@@ -141,7 +144,7 @@ def _resume(outage: Outage, given_up: Collection[str]) -> Permit | Denial:
     if not outage.is_paused or outage.is_standby_site:
         return Permit(voters)
     primary = outage.managed_primary
-    if primary and not (outage.has_clients_out_of_reach or _unresponsive_primary(outage)):
+    if primary and not (outage.has_primary_out_of_reach or _unresponsive_primary(outage)):
         later = _on_later_timeline(outage, primary)
         at_risk = _names([*later, *outage.unread_voters]) if later else ()
         return _with_consent(Permit((primary.name,), at_risk), given_up, f"{primary.name} lacks")
@@ -209,8 +212,13 @@ def _unresponsive_primary(outage: Outage) -> Denial | None:
     return Denial(Reason.UNRESPONSIVE_PRIMARY, cause)
 
 
-def _unseen_primary(outage: Outage) -> Denial | None:
-    return Denial(Reason.UNSEEN_PRIMARY, outage.unseen_primary) if outage.unseen_primary else None
+def _unseen_primary(outage: Outage, fenced: str | None = None) -> Denial | None:
+    if outage.unseen_primary:
+        return Denial(Reason.UNSEEN_PRIMARY, outage.unseen_primary)
+    if names := [name for name in outage.answering_hosts if name != fenced]:
+        cause = f"{names[0]} answers HAProxy's health checks, so it is running and may be the primary"
+        return Denial(Reason.UNSEEN_PRIMARY, cause)
+    return None
 
 
 def _running_primary(outage: Outage) -> Denial | None:
@@ -274,7 +282,7 @@ def _at_risk_if_kept(outage: Outage, primary: Node) -> list[Node]:
 
 
 def _unchecked_primaries(outage: Outage) -> list[Node]:
-    """In a pause, nothing demotes a primary that has lost the lock. Only the proxies show whether it has clients."""
+    """In a pause, nothing demotes a primary that has lost the lock. Only the proxies may still see it."""
     if not (outage.is_paused and outage.unchecked_proxies):
         return []
     return [node for node in outage.voters if node.is_out_of_reach]

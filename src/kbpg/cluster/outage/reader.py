@@ -126,7 +126,8 @@ class OutageReader:
             expected_sync=self._read_expected_sync(),
             primaries=self._primaries,
             unseen_primary=self._find_unseen_primary(),
-            has_clients_out_of_reach=self._has_clients_out_of_reach(),
+            answering_hosts=self._find_answering_hosts(),
+            has_primary_out_of_reach=self._has_primary_out_of_reach(),
             followers=self._read_followers(),
             is_locked=any(status.sees_leader_lock for status in self._statuses.values()),
             is_paused=self._is_paused,
@@ -281,11 +282,17 @@ class OutageReader:
             return f"{', '.join(followers)} is streaming from a primary that kbpg cannot reach"
         return None
 
-    def _has_clients_out_of_reach(self) -> bool:
-        servers = [each for found in self._routes.values() for each in found if each.proxy == "primary"]
-        return any(
-            each.is_up and self._is_out_of_reach(each.name.removesuffix(OLD_SUFFIX)) for each in servers
+    def _find_answering_hosts(self) -> tuple[str, ...]:
+        servers = [each for found in self._routes.values() for each in found if each.has_responded]
+        names = {each.name.removesuffix(OLD_SUFFIX) for each in servers}
+        return tuple(
+            name for name in self._context.topology.voters if name in names and self._is_out_of_reach(name)
         )
+
+    def _has_primary_out_of_reach(self) -> bool:
+        servers = [each for found in self._routes.values() for each in found if each.reports_primary_role]
+        names = {each.name.removesuffix(OLD_SUFFIX) for each in servers}.intersection(self._context.db_names)
+        return any(map(self._is_out_of_reach, names))
 
     def _is_out_of_reach(self, name: str) -> bool:
         """Without Docker, kbpg cannot stop anything on a host either."""

@@ -148,8 +148,10 @@ class Outage:
     primaries: tuple[str, ...] = ()
     unseen_primary: str | None = None
     """The evidence that a primary may be running where kbpg cannot reach it."""
-    has_clients_out_of_reach: bool = False
-    """A proxy sends writes to such a host, so it is no mere replica."""
+    answering_hosts: tuple[str, ...] = ()
+    """Voters out of reach whose Patroni answers a proxy. A paused primary may run although it is marked down."""
+    has_primary_out_of_reach: bool = False
+    """A proxy has seen that such a host is no mere replica."""
     followers: tuple[str, ...] = ()
     """The nodes that are streaming, unless that is known to be from a replica."""
     is_locked: bool = False
