@@ -248,7 +248,7 @@ need_pgbouncer() (
     scratch=$(mktemp -d) || exit
     trap 'rm -rf "$scratch"' EXIT
     cd "$scratch" || exit
-    apt_install libevent-dev pkg-config &&
+    apt_install libevent-dev pkg-config socat &&
         unpack_debian_source $PGBOUNCER_SOURCE $PGBOUNCER_SHA256 &&
         ./configure --quiet --without-cares --without-openssl > /dev/null &&
         make --silent pgbouncer > /dev/null &&

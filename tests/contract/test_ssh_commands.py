@@ -615,6 +615,24 @@ def test_releasing_a_background_command_returns_its_remaining_output(host: SshHo
     assert not held.alive
 
 
+def test_each_reply_of_a_background_command_counts_once(host: SshHost) -> None:
+    script = "echo mark:; read -r _; echo reply; read -r _; echo last"
+    held = host.start_background(["sh", "-c", script], shown="hold", marker="mark:", timeout=HANG_TIMEOUT)
+    held.send(b"\n")
+    assert held.await_output("reply", HANG_TIMEOUT)
+    held.send(b"\n")
+    assert not held.await_output("reply", HANG_TIMEOUT)
+    assert held.release(HANG_TIMEOUT).split() == ["last"]
+
+
+def test_a_background_command_that_does_not_reply_loses_its_input(host: SshHost) -> None:
+    held = host.start_background(
+        ["sh", "-c", "echo mark:; cat"], shown="hold", marker="mark:", timeout=HANG_TIMEOUT
+    )
+    assert not held.await_output("reply", 0.1)
+    assert not held.alive
+
+
 def test_releasing_a_background_command_waits_until_the_timeout(
     host: SshHost, blocker: Blocker, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

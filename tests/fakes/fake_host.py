@@ -60,6 +60,9 @@ class FakeBackgroundProcess:
         self.sent += data
         return self.alive
 
+    def await_output(self, marker: str, seconds: float) -> bool:
+        return self.alive
+
     def release(self, seconds: float = RELEASE_TIMEOUT) -> str:
         alive, self.alive = self.alive, False
         return self.last if alive else ""

@@ -234,7 +234,7 @@ class Connection:
             return [(self.host != scenario.leader,)]
         elif "inet_server_addr" in text:
             return [(ADDRESSES[scenario.leader],)]
-        elif text in ("SHOW CONFIG", "SHOW SERVERS"):
+        elif text in ("SHOW CONFIG", "SHOW SERVERS", "SHOW ACTIVE_SOCKETS"):
             return []
         elif text == "SHOW POOLS":
             columns = ("database", "user", "cl_active", "cl_waiting", "sv_login")

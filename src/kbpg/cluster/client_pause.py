@@ -123,6 +123,7 @@ def _finish_remaining_transactions(
         if not remaining:
             break
     if remaining or not (is_paused or clients.wait_briefly()):
+        clients.require_still_paused()  # otherwise these transactions may have begun after the pause
         rule.cut_or_refuse(remaining)
         clients.wait_briefly()
         rule.read_sessions()

@@ -34,6 +34,7 @@ from kbpg.services.docker import (
     signal_container_command,
 )
 from kbpg.services.layout import HAPROXY, PGBOUNCER
+from kbpg.services.pgbouncer import ProcessConsole
 from kbpg.services.state_file import PAUSE_STATE
 
 if TYPE_CHECKING:
@@ -43,8 +44,10 @@ if TYPE_CHECKING:
 # --- Pause guard ---
 # A script on each proxy that resumes PgBouncer if kbpg dies or the pause lasts too long. It starts before PAUSE and
 # reads a heartbeat byte every `HEARTBEAT_INTERVAL` from its standard input, an SSH channel. It resumes PgBouncer by
-# signal (SIGUSR2 is RESUME; "Signals" in the manual), so it needs no password, and retries on failure. It logs to a
-# state file, which stays if the guard had to act, for the next command to report. See docs/adr/0010-pause-guard.md.
+# signal (SIGUSR2 is RESUME; "Signals" in the manual), so it needs no password, and retries on failure. Before that it
+# closes kbpg's console connections, so that a kbpg that was only suspended cannot pause PgBouncer without a guard.
+# It logs to a state file, which stays if the guard had to act, for the next command to report.
+# See docs/adr/0010-pause-guard.md.
 
 
 HEARTBEAT_INTERVAL = 0.5
@@ -61,11 +64,16 @@ RESUME_RETRY_SECONDS = 60
 """Seconds for which the guard retries RESUME, once a second: long enough for the Docker daemon to restart."""
 DOCKER_TIMEOUT = 5
 """Seconds for one Docker command, which may hang; measured: 0.1 s."""
+GUARD_EXIT_TIMEOUT = RESUME_RETRY_SECONDS + 3 * DOCKER_TIMEOUT
 MARKER = "kbpg-guard:"
+CONFIRMED = "kbpg-guard:confirmed"
 RESUMED = "kbpg-guard:resumed"
+EXPIRED = "kbpg-guard:expired"
+"""The guard has resumed PgBouncer without being asked to."""
 FAILED = "kbpg-guard:failed"
 
 _GUARD_SCRIPT = load_host_script("pause-guard.sh")
+_RESUME_SCRIPT = load_host_script("resume-pgbouncer.sh")
 
 
 class PauseGuard:
@@ -77,13 +85,21 @@ class PauseGuard:
     def send_heartbeat(self) -> None:
         self._holding.send(b".")
 
+    def confirm_pause(self) -> bool:
+        """Return whether the guard confirms that it has not begun to resume PgBouncer."""
+        return self._request(b"?")
+
     def announce_switchover(self) -> bool:
-        """Tell the guard that the switchover is being requested. Return whether it is still running."""
-        return self._holding.send(b"h")
+        """Tell the guard that the switchover is being requested. Return whether it confirms that."""
+        return self._request(b"h")
 
     def announce_freeze(self) -> bool:
-        """Have the guard also reload PgBouncer if it has to resume it. Return whether it is still running."""
-        return self._holding.send(b"f")
+        """Have the guard also reload PgBouncer if it has to resume it. Return whether it confirms that."""
+        return self._request(b"f")
+
+    def _request(self, word: bytes) -> bool:
+        """An open channel means nothing: after a suspension, kbpg has not read yet that the guard has exited."""
+        return self._holding.send(word) and self._holding.await_output(CONFIRMED, GUARD_START_TIMEOUT)
 
     def announce_end_of_freeze(self) -> None:
         self._holding.send(b"u")
@@ -92,15 +108,21 @@ class PauseGuard:
         self._holding.send(b"+")
 
     def resume_pgbouncer(self) -> str:
-        """Have the guard resume PgBouncer and remove its state file. Return RESUMED, FAILED, or "" if unknown."""
+        """Have the guard resume PgBouncer and remove its state file.
+
+        Return RESUMED, EXPIRED, FAILED, or "" if unknown.
+        """
         self._holding.send(b"r")
-        reply = self._holding.release(RESUME_RETRY_SECONDS + 3 * DOCKER_TIMEOUT)
-        return next((word for word in (RESUMED, FAILED) if word in reply), "")
+        reply = self._holding.release(GUARD_EXIT_TIMEOUT)
+        return next((word for word in (RESUMED, EXPIRED, FAILED) if word in reply), "")
 
     def stop_guard(self) -> None:
-        """Stop the guard and remove its state file, once the pause is over."""
+        """Stop the guard and remove its state file, once the pause is over.
+
+        One that has stopped reading is waited for, because its signal would end the next pause.
+        """
         self._holding.send(b"d")
-        self._holding.release()
+        self._holding.release(GUARD_EXIT_TIMEOUT)
 
 
 def pause_time_limit(context: Context) -> int:
@@ -114,15 +136,25 @@ def longest_pause(context: Context) -> int:
     return context.inventory.pgbouncer.transaction_wait_seconds + pause_time_limit(context)
 
 
-def start_pause_guard(context: Context, host: Writer, doing: str, leaving: str = "") -> PauseGuard:
-    """Start a guard on the proxy `host`, before PAUSE. Raises `HostError`.
+def start_pause_guard(
+    context: Context, host: Writer, doing: str, leaving: str, consoles: Iterable[ProcessConsole]
+) -> PauseGuard:
+    """Start a guard on the proxy `host`, before PAUSE. Raises `HostError` or `psycopg.Error`.
 
     `doing` is logged in the state file. `leaving` is the primary to be demoted, or "" if it stays the primary.
+    Only the `consoles` may be used to pause or freeze PgBouncer.
     """
+    port = context.inventory.ports.pgbouncer
+    connections = [
+        f"{console.process.socket_path(port)}={client_id}"
+        for console in consoles
+        for client_id in console.own_client_ids()
+    ]
     limits = (longest_pause(context), HEARTBEAT_TIMEOUT)
     retries = (RESUME_RETRY_SECONDS, DOCKER_TIMEOUT)
     words = (PAUSE_STATE.path(context), *limits, PGBOUNCER, HAPROXY, leaving, doing, *retries)
-    argv = detached_script(_GUARD_SCRIPT, "kbpg-guard", *words, pause_time_limit(context))
+    resumption = (_RESUME_SCRIPT, *connections)
+    argv = detached_script(_GUARD_SCRIPT, "kbpg-guard", *words, pause_time_limit(context), *resumption)
     return PauseGuard(
         host.start_background(
             argv, shown="run the pause guard", marker=MARKER, timeout=GUARD_START_TIMEOUT, guarded=True
@@ -195,6 +227,15 @@ def proxies_with_running_pgbouncer(runtime: Runtime, without: Iterable[str] = ()
     return [name for name in names if is_container_running(facts.get_or_none(fact, name), PGBOUNCER)]
 
 
+def _pause_was_lost(proxy: str) -> HostError:
+    return HostError(
+        proxy,
+        "lost contact with the PgBouncer pause guard, so the work that needs the pause was not begun",
+        detail=[f"it resumes the clients if kbpg is suspended or unreachable for {HEARTBEAT_TIMEOUT} s"],
+        hint="run the same command again",
+    )
+
+
 class PgBouncerControl:
     """Pauses and resumes all processes of one PgBouncer. `problem` explains why its clients may wait longer."""
 
@@ -209,6 +250,8 @@ class PgBouncerControl:
         self._processes: list[ProcessPause] = []
         self._time_limit = longest_pause(context)
         self.over = False
+        self.has_expired = False
+        """Whether the guard has ended the pause before kbpg did. It is known after `resume_clients`."""
 
     def prepare_pause(self, doing: str, leaving: str) -> None:
         """Open two connections to each process's console, and start the guard. Raises `HostError`."""
@@ -220,12 +263,13 @@ class PgBouncerControl:
             for_pause = self._stack.enter_context(pgbouncer.open_console(self._host, login, seconds))
             for_resume = self._stack.enter_context(pgbouncer.open_console(self._host, login, seconds))
             self._processes = list(map(ProcessPause, for_pause.processes, for_resume.processes, strict=False))
+            consoles = (*for_pause.processes, *for_resume.processes)
+            with self._lock:
+                if not self.over:  # after Ctrl-C, nobody would stop the guard
+                    self._guard = start_pause_guard(self._context, self._host, doing, leaving, consoles)
         except (OSError, psycopg.Error) as error:
             why = f"could not connect to the PgBouncer console: {sql.short_error_message(error)}"
             raise HostError(self.name, why) from error
-        with self._lock:
-            if not self.over:  # after Ctrl-C, nobody would stop the guard
-                self._guard = start_pause_guard(self._context, self._host, doing, leaving)
 
     def pause(self) -> None:
         """Send PAUSE between server logins, without waiting for its result; `wait_until_paused` does that."""
@@ -266,9 +310,11 @@ class PgBouncerControl:
             self._guard.extend()
             self._time_limit += PAUSE_EXTENSION
 
-    def announce_switchover(self) -> bool:
-        """Tell the guard that the switchover is being requested. Return whether it is still running."""
-        return bool(self._guard and self._guard.announce_switchover())
+    def ask_guard(self, request: Callable[[PauseGuard], bool]) -> None:
+        """Raises `HostError` unless the guard confirms the request."""
+        with self._lock:
+            if not (self._guard and request(self._guard)):
+                raise _pause_was_lost(self.name)
 
     def resume_clients(self) -> None:
         """Resume PgBouncer once, through the console or else the guard. Never raises.
@@ -293,7 +339,8 @@ class PgBouncerControl:
                 "clients are still paused: could not resume PgBouncer by console or signal within "
                 f"{RESUME_RETRY_SECONDS} s; once Docker responds there, run kbpg step 04 --host {self.name}"
             )
-        if ended != RESUMED:
+        self.has_expired = ended == EXPIRED
+        if not ended:
             return (
                 "became unreachable; a guard script on the host resumes PgBouncer at most "
                 f"{self._time_limit} s after the pause began"
@@ -362,13 +409,18 @@ class PoolerPause:
         self.each.pop(clients.name)
 
     def _await_pause_or_skip(self, clients: PgBouncerControl, ends: float) -> bool:
-        """Return whether this PgBouncer is paused by `ends`, or skipped. Raises `HostError` unless `lenient`."""
+        """Return whether this PgBouncer is paused by `ends`, or skipped.
+
+        Raises `HostError` unless `lenient`, and always if the guard has ended the pause.
+        """
         try:
             return clients.wait_until_paused(ends)
         except HostError as error:
+            clients.resume_clients()
+            if clients.has_expired:
+                raise _pause_was_lost(clients.name) from error
             if not self._lenient:
                 raise
-            clients.resume_clients()
             clients.close()
             self._left_out[clients.name] = clients.problem or f"{error.reason}; {error.hint}"
             self._skip_proxy(clients, error)
@@ -397,13 +449,16 @@ class PoolerPause:
     def wait_briefly(self) -> bool:
         return self.wait_until_paused(time.monotonic() + self.short_timeout)
 
+    def require_still_paused(self) -> None:
+        """Raises `HostError` if a guard is gone."""
+        self._run_per_proxy_in_parallel(lambda clients: clients.ask_guard(PauseGuard.confirm_pause))
+
     def hold(self) -> None:
         """Tell the guards that the work begins for which clients are paused. Raises `HostError` if one is gone."""
-        lost = [name for name, clients in self.each.items() if not clients.announce_switchover()]
-        if lost:
-            raise HostError(lost[0], "lost contact with the PgBouncer pause guard; nothing was changed")
+        announced = time.monotonic()
+        self._run_per_proxy_in_parallel(lambda clients: clients.ask_guard(PauseGuard.announce_switchover))
         context = self._runtime.context
-        self.ends = min(time.monotonic() + pause_time_limit(context), self.since + longest_pause(context))
+        self.ends = min(announced + pause_time_limit(context), self.since + longest_pause(context))
         self._progress.begin(PausePhase.HOLD)
 
     def extend(self) -> None:
@@ -433,6 +488,11 @@ class PoolerPause:
         self._ended.set()
         for clients in self.each.values():
             clients.close()
+            if clients.has_expired and self.ends:
+                self._runtime.report(
+                    f"warning: the guard on {clients.name} resumed its clients before the work had finished, "
+                    "so they may have seen errors"
+                )
 
     def _run_per_proxy_in_parallel[Result](
         self, work: Callable[[PgBouncerControl], Result]

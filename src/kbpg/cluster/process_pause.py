@@ -85,10 +85,10 @@ class ProcessPause:
         try:
             with sql.disconnect_after(self._for_resume.connection, RESUME_TIMEOUT):
                 self._for_resume.execute("RESUME")
-        except (OSError, psycopg.Error) as error:
-            return "not paused" in str(error)
-        except KbpgError:  # the journal cannot be written; the guard makes sure that PgBouncer resumes
-            return False
+        except OSError, psycopg.Error, KbpgError:
+            return (
+                False  # also for "not paused": PAUSE may still be on its way, which only the guard can stop
+            )
         return True
 
     def abandon_reply(self) -> None:

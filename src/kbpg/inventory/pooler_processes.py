@@ -35,6 +35,11 @@ class PoolerProcess:
         """The loopback address on which only this process listens. A single process needs none."""
         return f"127.0.64.{self.number}" if self.count > 1 else None
 
+    def socket_path(self, port: int) -> str:
+        """Return the path of its Unix socket in the container."""
+        directory = f"/run/pgbouncer/{self.name}" if self.count > 1 else "/run/pgbouncer"
+        return f"{directory}/.s.PGSQL.{port}"
+
     def peer_id(self, proxy_index: int) -> int:
         return (self.number - 1) * PEER_ID_STEP + proxy_index + 1
 

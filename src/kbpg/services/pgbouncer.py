@@ -57,6 +57,17 @@ class ProcessConsole:
     def show(self, what: str) -> list[Row]:
         return fetch_show_rows(self.connection, what)
 
+    def own_client_ids(self) -> list[int]:
+        """Return the ID of this connection, and of any other in which kbpg has a console command pending.
+
+        SHOW CLIENTS would list thousands. Before PgBouncer 1.24, clients have no ID.
+        """
+        return [
+            int(row["id"])
+            for row in self.show("ACTIVE_SOCKETS")
+            if "id" in row and (row["database"], row["user"]) == ("pgbouncer", self.connection.info.user)
+        ]
+
     def is_paused(self) -> bool:
         """Return whether PAUSE is in effect, which it is before the open transactions have ended."""
         return {"key": "paused", "value": "yes"} in self.show("STATE")

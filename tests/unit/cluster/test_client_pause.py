@@ -12,7 +12,7 @@ from kbpg.cluster.client_pause import (
     pause_logins,
     pause_proxy_clients,
 )
-from kbpg.common.errors import LongTransactions
+from kbpg.common.errors import HostError, LongTransactions
 from kbpg.engine.model import Interruption
 
 ONCE = dict.fromkeys(PROXIES, 1)
@@ -40,6 +40,15 @@ def stop_primary(traffic):
 def stop_haproxy(traffic, dependents=()):
     with pause_proxy_clients(traffic.runtime().for_place("px-1"), HAPROXY_ON_PX_1, "a restart", dependents):
         return traffic.open_transactions
+
+
+def test_no_transaction_is_cut_once_a_guard_has_resumed_the_clients(cutting, monkeypatch):
+    monkeypatch.setattr("kbpg.cluster.pooler_pause.PauseGuard.confirm_pause", lambda _: False)
+    monkeypatch.setattr("kbpg.cluster.session_rule.SessionRule.await_quiet_instant", lambda _: None)
+    cutting.begin()
+    with pytest.raises(HostError, match="pause guard"):
+        stop_primary(cutting)
+    assert not cutting.terminated
 
 
 def longest_wait(traffic):

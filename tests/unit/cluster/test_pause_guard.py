@@ -16,6 +16,8 @@ from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.cluster import pooler_pause
 from kbpg.cluster.pooler_pause import (
+    CONFIRMED,
+    EXPIRED,
     FAILED,
     RESUMED,
     LeftoverPause,
@@ -23,6 +25,7 @@ from kbpg.cluster.pooler_pause import (
     pause_time_limit,
     start_pause_guard,
 )
+from kbpg.inventory.pooler_processes import PoolerProcess
 from kbpg.services.state_file import PAUSE_STATE
 
 DOCKER = """#!/bin/sh
@@ -44,6 +47,7 @@ SLEEP = """#!/bin/sh
 [ -n "$TICK" ] || exec /bin/sleep 0.02
 echo $(($(date +%s) + TICK)) >> "$CLOCK"
 """
+CONNECTIONS = ("socket=7", "socket=8")
 STATS = "primary,{name},0,0,0,1,,9,9,9,,0,,0,0,0,0,{status},1,1,0\n"
 
 
@@ -91,6 +95,8 @@ class Shell:
             persistence,
             patience,
             str(hold),
+            "SCRIPT",
+            *CONNECTIONS,
         )
         self.process = subprocess.Popen(
             ["setsid", "--wait", "sh", "-c", pooler_pause._GUARD_SCRIPT, "kbpg-guard", *words],
@@ -132,7 +138,7 @@ class Shell:
 
     @property
     def tries(self) -> int:
-        return self.log.read_text().count("exec pgbouncer sh -c kill -USR2 1")
+        return self.log.read_text().count("exec pgbouncer sh -c SCRIPT")
 
     @property
     def resumed(self) -> bool:
@@ -192,7 +198,7 @@ def test_failed_resume_is_retried_until_it_succeeds(shell: Shell) -> None:
     shell.broken.unlink()
     assert shell.end() == 0
     assert not shell.note.exists()
-    assert shell.printed() == f"{RESUMED}\n"
+    assert shell.printed() == f"{CONFIRMED}\n{RESUMED}\n"
 
 
 @pytest.mark.external
@@ -333,12 +339,23 @@ def test_guard_does_not_start_if_the_state_file_cannot_be_written(shell: Shell, 
     assert shell.process.wait(HANG_TIMEOUT) != 0
 
 
+@pytest.mark.external
+def test_guard_confirms_requests_until_it_begins_to_resume(shell: Shell) -> None:
+    shell.broken.touch()
+    shell.start(leaving="")
+    shell.report(b".f?h!")  # an unknown word ends the pause, as silence does
+    until(lambda: shell.resumed)
+    shell.report(b"?h")
+    shell.broken.unlink()
+    assert shell.printed().split() == [CONFIRMED] * 3 + [EXPIRED]
+
+
 # --- around the script ---------------------------------------------------------------------------------
 
 
 def test_commands_sent_to_the_guard() -> None:
     host = FakeHost("px-1")
-    guard = start_pause_guard(context(), host, "switchover", "db-2")
+    guard = start_pause_guard(context(), host, "switchover", "db-2", ())
     guard.send_heartbeat()
     assert guard.announce_switchover()
     guard.stop_guard()
@@ -351,15 +368,30 @@ def test_commands_sent_to_the_guard() -> None:
     [
         (True, "kbpg-guard:resumed\n", RESUMED),
         (True, "kbpg-guard:failed\n", FAILED),
+        (True, "kbpg-guard:expired\n", EXPIRED),
         (True, "", ""),
         (False, "kbpg-guard:resumed\n", ""),
     ],
 )
 def test_resume_result_is_read_from_the_guard_output(alive: bool, printed: str, wanted: str) -> None:
     host = FakeHost("px-1")
-    guard = start_pause_guard(context(), host, "switchover", "db-2")
+    guard = start_pause_guard(context(), host, "switchover", "db-2", ())
     host.watches[0].last, host.watches[0].alive = printed, alive
     assert guard.resume_pgbouncer() == wanted
+
+
+@pytest.mark.parametrize(("count", "directory"), [(1, ""), (2, "/process-1-of-2")])
+def test_guard_is_told_which_connections_to_close(count: int, directory: str) -> None:
+    host = Mock()
+    consoles = [Mock(process=PoolerProcess(1, count), own_client_ids=lambda n=n: [n]) for n in (7, 8)]
+    start_pause_guard(context(), host, "switchover", "db-2", consoles)
+    argv = host.start_background.call_args.args[0]
+    socket = f"/run/pgbouncer{directory}/.s.PGSQL.6432"
+    assert argv[argv.index("kbpg-guard") + 11 :] == [
+        pooler_pause._RESUME_SCRIPT,
+        f"{socket}=7",
+        f"{socket}=8",
+    ]
 
 
 def test_guard_retries_for_at_least_a_minute() -> None:
@@ -394,15 +426,13 @@ def test_whether_a_leftover_pause_may_still_be_active(lines: tuple[str, ...], la
 
 
 @pytest.mark.external
-@pytest.mark.parametrize(
-    ("said", "signals"), [(b"f", "kill -HUP 1 && kill -USR2 1"), (b"fu", "kill -USR2 1")]
-)
-def test_pgbouncer_is_reloaded_only_if_its_pools_are_frozen(shell: Shell, said: bytes, signals: str) -> None:
+@pytest.mark.parametrize(("said", "frozen"), [(b"f", "yes"), (b"fu", "")])
+def test_pgbouncer_is_reloaded_only_if_its_pools_are_frozen(shell: Shell, said: bytes, frozen: str) -> None:
     shell.start()
     shell.report(said)
     shell.hang_up()
     assert shell.end() == 0
-    assert shell.log.read_text() == f"exec pgbouncer sh -c {signals}\n"
+    assert shell.log.read_text() == f"exec pgbouncer sh -c SCRIPT resume 1 {frozen} socket=7 socket=8\n"
 
 
 @pytest.mark.external
@@ -438,7 +468,7 @@ def test_guard_ends_a_pause_whose_transactions_never_finish(shell: Shell) -> Non
 )
 def test_guard_gets_the_limits_of_the_inventory(settings: str, limit: str, hold: str) -> None:
     host = Mock()
-    start_pause_guard(context(f"pgbouncer: {{{settings}}}\n"), host, "switchover", "db-2")
+    start_pause_guard(context(f"pgbouncer: {{{settings}}}\n"), host, "switchover", "db-2", ())
     argv = host.start_background.call_args.args[0]
     parameters = argv[argv.index("kbpg-guard") :]
     assert (parameters[2], parameters[10]) == (limit, hold)

@@ -77,7 +77,7 @@ class SwitchoverSimulation(Simulation):
 
         self.announced.discard(name)
         self.put_state_file("pause", STATE_FILE, [name])
-        return SimpleNamespace(send=send, release=lambda *_: "")
+        return SimpleNamespace(send=send, await_output=lambda *_: True, release=lambda *_: "")
 
     def execute(self, host, argv):
         assert "USR2" in argv[-1]

@@ -19,6 +19,7 @@ from tests.fakes.waiting import HANG_TIMEOUT, until
 from kbpg.cluster import pooler_pause
 from kbpg.cluster.client_pause import PauseOptions, pause_clients, pause_for_restore
 from kbpg.cluster.pooler_pause import (
+    EXPIRED,
     FAILED,
     RESUMED,
     PoolerPause,
@@ -228,12 +229,54 @@ def test_unreachable_proxy_is_reported(consoles: Consoles) -> None:
     assert "a guard script on the host resumes PgBouncer at most 35 s after" in clients.problems["px-1"]
 
 
-def test_pgbouncer_that_is_already_resumed_is_not_an_error(consoles: Consoles) -> None:
+def test_guard_is_not_dismissed_if_resume_may_have_overtaken_pause(consoles: Consoles) -> None:
     consoles.broken["px-1", "RESUME"] = "pooler is not paused/suspended"
     scenario = there()
     with PoolerPause(scenario, PROXIES, "x") as clients:
         pause_and_hold(clients)
-    assert told(scenario, "px-1") == b"hd"
+        ends_with(scenario, "px-1", RESUMED)
+    assert told(scenario, "px-1") == b"hr"
+    assert not clients.problems
+
+
+def expire_guard(scenario: Runtime, consoles: Consoles, proxy: str) -> None:
+    """It has closed the consoles, but its channel still looks open."""
+    consoles.broken |= {(proxy, command): "admin forced disconnect" for command in ("PAUSE", "RESUME")}
+    scenario.hosts[proxy].watches[0].await_output = lambda *_: False
+    ends_with(scenario, proxy, EXPIRED)
+
+
+@pytest.mark.parametrize("lenient", [False, True])
+def test_work_does_not_begin_if_a_guard_has_expired_before_pause(consoles: Consoles, lenient: bool) -> None:
+    scenario = there()
+    with PoolerPause(scenario, PROXIES, "x", lenient=lenient) as clients:
+        expire_guard(scenario, consoles, "px-2")
+        with pytest.raises(HostError, match="px-2: lost contact with the PgBouncer pause guard"):
+            pause_and_hold(clients)
+    assert consoles.said["px-1"] == ["PAUSE", "RESUME"]
+
+
+def test_work_does_not_begin_if_a_guard_has_expired_after_pause(consoles: Consoles) -> None:
+    said: list[str] = []
+    scenario = there(said)
+    with PoolerPause(scenario, PROXIES, "x") as clients:
+        clients.pause()
+        assert clients.wait_briefly()
+        expire_guard(scenario, consoles, "px-2")
+        with pytest.raises(HostError, match="px-2: lost contact"):
+            clients.hold()
+    assert not said
+
+
+def test_a_guard_that_expires_during_the_work_is_reported(consoles: Consoles) -> None:
+    said: list[str] = []
+    scenario = there(said)
+    with PoolerPause(scenario, PROXIES, "x") as clients:
+        pause_and_hold(clients)
+        expire_guard(scenario, consoles, "px-2")
+    (warning,) = said
+    assert "the guard on px-2 resumed its clients before the work had finished" in warning
+    assert not clients.problems
 
 
 @pytest.mark.slow
@@ -246,7 +289,7 @@ def test_long_transaction_aborts_the_pause_and_resumes_all_clients(consoles: Con
         pytest.fail("the primary would be stopped")
     assert not consoles.transaction_ended
     assert consoles.said == {name: ["PAUSE", "RESUME"] for name in PROXIES}
-    assert told(scenario, "px-1") == b"d"
+    assert told(scenario, "px-1") == b"?d"
 
 
 @pytest.mark.usefixtures("impatient")

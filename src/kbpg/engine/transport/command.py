@@ -417,6 +417,7 @@ class SshBackgroundProcess:
         self.answer = answer
         self._session = session
         self._output = output
+        self._unread = b""
 
     @property
     def alive(self) -> bool:
@@ -428,10 +429,24 @@ class SshBackgroundProcess:
             self._session.send(data)
         return self.alive
 
+    def await_output(self, marker: str, seconds: float) -> bool:
+        """Return whether it prints `marker` once more within `seconds`. A timeout closes its standard input."""
+        expected = marker.encode()
+        deadline = self._session.deadline = time.monotonic() + seconds
+        with contextlib.suppress(DeadlinePassed, SessionLost, StopIteration):
+            while expected not in self._unread:
+                stream, data = next(self._output)
+                self._unread += data if stream == STDOUT else b""
+        self._session.deadline = math.inf
+        if expected not in self._unread:
+            return False
+        self._unread = self._unread.partition(expected)[2]
+        return time.monotonic() <= deadline  # this process may have been suspended meanwhile
+
     def release(self, seconds: float = RELEASE_TIMEOUT) -> str:
         """Close its standard input, wait up to `seconds` for it to exit, and return its remaining output."""
         deadline = time.monotonic() + seconds
-        received = b""
+        received = self._unread
         # If the connection has failed, the command exits on the host anyway.
         with contextlib.suppress(Exception):
             self._session.deadline = deadline

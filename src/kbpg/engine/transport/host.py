@@ -230,6 +230,9 @@ class BackgroundProcess(Protocol):
     def send(self, data: bytes) -> bool:
         """Write to its standard input without closing it, and return whether that succeeded."""
 
+    def await_output(self, marker: str, seconds: float) -> bool:
+        """Return whether it prints `marker` once more within `seconds`. A timeout closes its standard input."""
+
     def release(self, seconds: float = RELEASE_TIMEOUT) -> str:
         """Close its standard input, wait up to `seconds` for it to exit, and return its remaining output."""
 
