@@ -8,6 +8,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
+from kbpg.cluster.pooler_reconnect import reconnect_servers
 from kbpg.common.errors import HostError, NotConverged
 from kbpg.common.parallel import parallel_map
 from kbpg.common.wait import Poll
@@ -22,12 +23,13 @@ from kbpg.engine.transport import rest
 from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.inventory.types import CLIENT
 from kbpg.services.consensus import consensus_store
-from kbpg.services.docker import signal_container_command
+from kbpg.services.docker import PROXY_CONTAINERS, is_container_running, signal_container_command
 from kbpg.services.files import FileFact
 from kbpg.services.installed_certificates import CA_RELOAD_STATE
 from kbpg.services.layout import HAPROXY, OWNER, PATRONI, PGBOUNCER, host_paths
 from kbpg.services.patroni import ConfigFact
 from kbpg.steps import PATRONI as PATRONI_STEP
+from kbpg.steps import s03_haproxy
 from kbpg.steps.node import IS_START_DELAYED, RELOAD_POSTGRESQL, CertificateFile, await_certificate
 from kbpg.steps.rotation import certificate_steps
 
@@ -128,12 +130,28 @@ def install_at_once(runtime: Runtime, names: Collection[str]) -> None:
         _await_consensus_store(runtime, name)
 
 
-def finish_installation(runtime: Runtime, names: Collection[str], *, restart_proxies: bool) -> None:
-    """`restart_proxies` is for a site at which the steps, which would reload them, cannot run."""
+def finish_installation(runtime: Runtime, names: Collection[str], *, reload_proxies: bool) -> None:
+    """`reload_proxies` is for a site at which the steps, which would reload them, cannot run."""
     for name in names:
-        if restart_proxies and runtime.context.inventory.is_proxy(name):
-            _restart_containers(runtime, (HAPROXY, PGBOUNCER), name)
+        if reload_proxies and runtime.context.inventory.is_proxy(name):
+            _reload_proxy(runtime.for_place(name))
         CA_RELOAD_STATE.remove(runtime.context, runtime.hosts[name])
+
+
+def _reload_proxy(runtime: Runtime) -> None:
+    """No session is closed. The console may be unusable, because this site may have missed a password rotation."""
+    name = runtime.place
+    containers = runtime.refresh_facts({name: (PROXY_CONTAINERS,)}).get(PROXY_CONTAINERS, name)
+    has_pgbouncer = is_container_running(containers, PGBOUNCER)
+    if has_pgbouncer:
+        runtime.host.run(signal_container_command(PGBOUNCER, "HUP"))
+    if is_container_running(containers, HAPROXY):
+        s03_haproxy.start_new_worker(runtime.context, runtime)
+    if has_pgbouncer:
+        try:
+            reconnect_servers(runtime.context, runtime.host)
+        except HostError as error:
+            runtime.report(f"{error.message}; its connections remain on the old HAProxy worker")
 
 
 def _existing_certificate_files(runtime: Runtime, names: Collection[str]) -> tuple[Placed, ...]:

@@ -121,7 +121,7 @@ class LockedSite:
         if context.inventory.site:
             self.role = self._await_role(other_is_source=other_is_source)
         certificate_reload.finish_installation(
-            self.runtime, names, restart_proxies=self.role is SiteRole.FENCED
+            self.runtime, names, reload_proxies=self.role is SiteRole.FENCED
         )
 
     def _await_role(self, *, other_is_source: bool) -> SiteRole:

@@ -168,12 +168,18 @@ class KeepalivedRemoved(RemovedContainers):
     def impact(self, change: Change, facts: Facts) -> Impact:
         return Impact.RESTART
 
+    def interruption(self, change: Change, facts: Facts) -> Interruption:
+        """The inventory no longer has the address, so any proxy may hold it."""
+        return Interruption.of_proxies([facts.here])
+
     def diff(self, change: Change, facts: Facts) -> list[str]:
         return ["remove: clients can no longer connect to the virtual IP address"]
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Stop it first: a killed keepalived would leave the address on the interface."""
-        runtime.host.run(["docker", "stop", KEEPALIVED], timeout=STOP_TIMEOUT + 30, check=False)
+        interruption = Interruption.of_proxies([runtime.place])
+        with pause_proxy_clients(runtime, interruption, "the removal of keepalived"):
+            runtime.host.run(["docker", "stop", KEEPALIVED], timeout=STOP_TIMEOUT + 30, check=False)
         super().fix(runtime, change)
 
 

@@ -212,6 +212,16 @@ def reload_haproxy_config(context: Context, runtime: Runtime) -> None:
     Raises `HostError` if the local PgBouncer fails to reconnect: once the marker is written, nothing would move
     its connections. A failure on another proxy is only reported, since a proxy does not depend on the others.
     """
+    start_new_worker(context, runtime)
+    for name in context.proxy_names:
+        if name in runtime.hosts and is_container_running(
+            runtime.facts.get_or_none(PROXY_CONTAINERS, name), PGBOUNCER
+        ):
+            _reconnect_pgbouncer(context, runtime, name)
+
+
+def start_new_worker(context: Context, runtime: Runtime) -> None:
+    """Have HAProxy load its files. The old worker keeps its connections. Raises `StartFailed`."""
     deadline = time.monotonic() + RELOAD_DEADLINE
     for _ in Poll(math.inf, 0.2):
         late = time.monotonic() > deadline
@@ -221,11 +231,6 @@ def reload_haproxy_config(context: Context, runtime: Runtime) -> None:
         if late or "Success=0" in output.stdout:
             lines = (output.stdout + output.stderr).strip().splitlines()[-8:]
             raise StartFailed("could not reload HAProxy", detail=[*lines, *read_log_tail(runtime, HAPROXY)])
-    for name in context.proxy_names:
-        if name in runtime.hosts and is_container_running(
-            runtime.facts.get_or_none(PROXY_CONTAINERS, name), PGBOUNCER
-        ):
-            _reconnect_pgbouncer(context, runtime, name)
 
 
 def _reconnect_pgbouncer(context: Context, runtime: Runtime, name: str) -> None:

@@ -91,6 +91,7 @@ class Hosts:
             "_reload_node",
             "_await_consensus_store",
             "_restart_containers",
+            "_reload_proxy",
         ):
             monkeypatch.setattr(f"kbpg.operations.certificate_reload.{name}", lambda *arguments: None)
         for owner, name in (

@@ -4,13 +4,13 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from kbpg.capabilities.maintenance.host_updates import may_interrupt_services, pending_packages, reboot_reason
+from kbpg.capabilities.maintenance.host_updates import reboot_reason
 from kbpg.common.errors import HostError
 from kbpg.credentials.renewal import due_certificates
 from kbpg.engine.model import CLUSTER, Runtime
 from kbpg.inventory.maintenance import Task
 from kbpg.inventory.model import Inventory
-from kbpg.operations.package_setup import unfinished_packages
+from kbpg.operations.package_setup import may_interrupt_services, pending_packages, unfinished_packages
 
 NO_IMPACT = "none"
 

@@ -1,28 +1,13 @@
-"""Which packages a host can upgrade, and whether it needs a reboot."""
+"""Whether a host needs a reboot, and whether that would stop kbpg."""
 
-import re
-from collections.abc import Iterable
 from dataclasses import dataclass
 
 from kbpg.common.local import load_host_script
 from kbpg.engine.transport.host import Writer
 
-_DISRUPTIVE_PACKAGE = re.compile(r"docker|moby|containerd|runc|systemd|udev|netplan|network-manager")
-_SIMULATE_UPGRADE = ("env", "LC_ALL=C", "apt-get", "--simulate", "upgrade", "--with-new-pkgs")
 _KERNEL_SCRIPT = "cat /proc/sys/kernel/random/boot_id && readlink /proc/self/ns/pid"
 _INITIAL_PID_NAMESPACE = "pid:[4026531836]"
 """The kernel's PROC_PID_INIT_INO: that of processes outside any container."""
-
-
-def pending_packages(host: Writer) -> list[str]:
-    """Return what an upgrade would install, according to the host's current package lists. Raises `HostError`."""
-    output = host.run(_SIMULATE_UPGRADE)
-    return re.findall(r"^Inst (\S+)", output.stdout, re.MULTILINE)
-
-
-def may_interrupt_services(packages: Iterable[str]) -> bool:
-    """Return whether upgrading these may restart the containers or the network."""
-    return any(_DISRUPTIVE_PACKAGE.match(name) for name in packages)
 
 
 def reboot_reason(host: Writer) -> str | None:

@@ -1,12 +1,14 @@
 """Upgrade the packages of one host while the others keep serving."""
 
-from kbpg.capabilities.maintenance.host_updates import may_interrupt_services, pending_packages
-from kbpg.cluster.replicas import find_primary
+from collections.abc import Iterable
+
 from kbpg.common.errors import HostError
 from kbpg.common.parallel import parallel_map
 from kbpg.engine.lock import HostLocks
 from kbpg.engine.model import Impact, Interruption, Runtime
 from kbpg.operations import package_setup
+from kbpg.operations.package_setup import may_interrupt_services, pending_packages
+from kbpg.operations.reboot import interruption_by_reboots
 from kbpg.services.machine import read_system_info
 from kbpg.steps.resources import system
 from kbpg.steps.resources.rolling import OneNodeAtATime
@@ -30,9 +32,9 @@ def find_upgradable_hosts(runtime: Runtime) -> list[str]:
     return [name for name, is_due in zip(names, parallel_map(has_upgrades, names), strict=True) if is_due]
 
 
-def interruption_by_upgrades(runtime: Runtime) -> Interruption:
-    primary = runtime.hosts[find_primary(runtime)]
-    return Interruption(primary=may_interrupt_services(pending_packages(primary)))
+def interruption_by_upgrades(runtime: Runtime, names: Iterable[str]) -> Interruption:
+    disrupted = [name for name in names if may_interrupt_services(pending_packages(runtime.hosts[name]))]
+    return interruption_by_reboots(runtime, disrupted)
 
 
 def upgrade_host(runtime: Runtime, locks: HostLocks) -> list[str]:

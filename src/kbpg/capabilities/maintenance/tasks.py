@@ -130,7 +130,7 @@ def upgrade_packages(run: WindowRun) -> None:
     with run.locked_session() as session, session.locks.yielding():
         runtime = runtime_for_session(session, run.console)
         due = packages.find_upgradable_hosts(runtime)
-        require_short_transactions(runtime, packages.interruption_by_upgrades(runtime))
+        require_short_transactions(runtime, packages.interruption_by_upgrades(runtime, due))
     _change_one_host_at_a_time(run, due, upgrade)
 
 
