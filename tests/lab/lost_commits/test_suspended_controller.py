@@ -71,16 +71,22 @@ def show(cluster, proxy, what):
         return {row[0]: row[1] for row in console.execute(f"SHOW {what}".encode())}
 
 
+def pool_settings(cluster):
+    """Return the settings that kbpg changes to freeze the pools."""
+    found = [show(cluster, proxy, "CONFIG") for proxy in PROXIES]
+    return [(each["default_pool_size"], each["reserve_pool_timeout"]) for each in found]
+
+
 def paused_proxies(cluster):
     return [proxy for proxy in PROXIES if show(cluster, proxy, "STATE")["paused"] == "yes"]
 
 
 def test_no_pgbouncer_stays_paused_if_kbpg_is_suspended_before_pause_and_killed_after_it(cluster):
-    settings = [show(cluster, proxy, "CONFIG") for proxy in PROXIES]
+    settings = pool_settings(cluster)
     with switchover_after_suspension(cluster, "pause", "killed") as process:
         assert process.wait(60) == -signal.SIGKILL
     cluster.until(lambda: not paused_proxies(cluster), 10, "both PgBouncers to resume")
-    assert [show(cluster, proxy, "CONFIG") for proxy in PROXIES] == settings
+    assert pool_settings(cluster) == settings
     with no_client_errors(cluster):
         cluster.json("switchover")
     cluster.assert_healthy()
