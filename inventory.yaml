@@ -35,12 +35,11 @@ cluster:
   # A change recreates PgBouncer on one proxy at a time, and its clients have to reconnect.
   #proxy_listen: host
   # Replication mode, which decides whether acknowledged commits survive the loss of the primary:
-  #   quorum  a commit waits for any one replica (any two with five hosts); with no replica left, writes continue
-  #           while the consensus store has a quorum
-  #   strict  the same, but with no replica left, writes stop
+  #   strict  a commit waits for any one replica (any two with five hosts), also if none is left
+  #   quorum  the same, but with no replica left, the primary commits alone
   #   off     asynchronous: a failover may lose acknowledged commits
   # Patroni before 4.0 has no quorum commit and uses named synchronous standbys instead (synchronous_mode: true).
-  #synchronous: quorum
+  #synchronous: strict
   # Whether the primary keeps accepting writes without a quorum in the consensus store, as long as it reaches Patroni
   # on every other db host. Without this key, it does not.
   failsafe_mode: true
@@ -52,7 +51,7 @@ versions:
   # Major version: 16, 17, 18 or 19. After install, only kbpg upgrade changes it.
   #postgresql: 16
   # 3.3 (3.3.6 or newer) or 4.x.
-  #patroni: 4.1.6
+  #patroni: 5.0.0
   # The default is 0.8.1, in which vacuum can corrupt HNSW indexes, and for which kbpg keeps
   # max_parallel_maintenance_workers at 0 (CVE-2026-3172).
   pgvector: 0.8.7

@@ -523,7 +523,7 @@ class Scenario:
             "running",
             role,
             1,
-            "4.1.6",
+            "5.0.0",
             SYSTEM_ID,
             False,
             False,

@@ -72,7 +72,7 @@ class RestoreSimulation(Simulation):
             patch_restore(monkeypatch, name, self.action(function))
         monkeypatch.setattr(restore, "pause_for_restore", self.pause_clients)
         monkeypatch.setattr(agent_host, "settings", lambda: SETTINGS)
-        self.simulate(restore, "checkpoint", "wake_patroni_while_paused")
+        self.simulate(restore, "allow_single_copy", "checkpoint", "wake_patroni_while_paused")
         self.simulate(restore_stop, "wake_patroni")
         self.simulate(
             patroni_pause, pause=lambda _: self.set_pause(True), resume=lambda _: self.set_pause(False)

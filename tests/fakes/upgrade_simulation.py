@@ -59,6 +59,7 @@ class UpgradeSimulation(Simulation):
         )
         self.simulate(
             cutover,
+            "allow_single_copy",
             "checkpoint",
             "wake_patroni_while_paused",
             resume_when_writable=resume_at_once,
@@ -77,6 +78,7 @@ class UpgradeSimulation(Simulation):
         )
         self.simulate(
             upgrade,
+            "allow_single_copy",
             "apply_stages",
             "_await_replay",
             "_replace_lost_slots",

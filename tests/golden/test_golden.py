@@ -81,9 +81,7 @@ def test_patroni_configuration_matches_the_inventory(case: Case) -> None:
         )
         assert "bootstrap" not in found
     common = yaml.safe_load(files["patroni/bootstrap.yml"])["bootstrap"]["dcs"]
-    quorum = {"default": ("quorum", False, 1), "five": ("quorum", False, 2), "old": (True, True, 1)}[
-        case.name
-    ]
+    quorum = {"default": ("quorum", True, 1), "five": ("quorum", False, 2), "old": (True, True, 1)}[case.name]
     names = ("synchronous_mode", "synchronous_mode_strict", "synchronous_node_count")
     assert tuple(common[name] for name in names) == quorum
     assert common["loop_wait"] + 2 * common["retry_timeout"] <= common["ttl"]

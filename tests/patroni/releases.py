@@ -18,6 +18,7 @@ RELEASES = [
     *(f"3.3.{number}" for number in range(6, 12)),
     *(f"4.0.{number}" for number in range(1, 12)),
     *(f"4.1.{number}" for number in range(7)),
+    "5.0.0",
 ]
 INVENTORY = parse(
     "{cluster: {name: test}, db: [{name: a, address: 192.0.2.1}], proxies: [{name: p, address: 192.0.2.2}]}",

@@ -36,11 +36,20 @@ MAX_WAKEUPS = 40
 """Per second and waiting thread. kbpg's switch interval causes 10, and Python's 200."""
 
 
-@pytest.fixture(scope="module")
-def build():
+def install(release):
     with tempfile.TemporaryDirectory(prefix="kbpg-") as name:
         Path(name).chmod(0o755)
-        yield Build(RELEASES[-1], Path(name), *ETCD_CLIENT)
+        yield Build(release, Path(name), *ETCD_CLIENT)
+
+
+@pytest.fixture(scope="module")
+def build():
+    yield from install(RELEASES[-1])
+
+
+@pytest.fixture(scope="module")
+def build_before_5():
+    yield from install("4.1.6")
 
 
 # --- Fencing ---
@@ -91,6 +100,18 @@ def a_removed_host_does_not_register(cluster):
     primary = cluster.primary(tags={"db_hosts": "127.0.0.2"})
     cluster.node("b").start().first_logged("following a leader")
     return [each["name"] for each in primary.read("/cluster")["members"]] == ["a"]
+
+
+# --- Requested switchovers ---
+
+
+def a_request_that_nobody_awaits_is_cancelled(cluster):
+    primary = cluster.primary()
+    replica = cluster.node("b").start()
+    replica.wait_for_streaming()
+    until(lambda: len(primary.read("/cluster")["members"]) == 2)
+    cluster.etcd.put("failover", json.dumps({"leader": "a", "member": "b"}))
+    return primary.first_logged("cancelling the requested", "demoting myself") != "demoting myself"
 
 
 # --- Elections ---
@@ -262,9 +283,9 @@ def a_new_ca_is_trusted_without_a_new_certificate(cluster):
 SCENARIOS = {
     "Ha.__init__": probes_report,
     "Ha.run_cycle": a_fenced_node_stays_down,
-    "clock": the_loop_outlasts_a_clock_step,
     "Ha.is_healthiest_node": no_node_leads_an_empty_store,
     "Ha.enforce_primary_role": the_lock_does_not_override_a_later_timeline,
+    "Ha.process_manual_failover_from_leader": a_request_that_nobody_awaits_is_cancelled,
     "Ha.touch_member": a_removed_host_does_not_register,
     "Ha.fetch_nodes_statuses": a_replica_with_a_backlog_yields,
     "Ha._get_node_to_follow": a_current_replica_streams_the_last_wal,
@@ -283,7 +304,7 @@ SCENARIOS = {
 
 
 def test_each_default_hook_has_a_scenario():
-    assert SCENARIOS.keys() - {"clock", "Nagle", "switch interval", "session settings"} == {
+    assert SCENARIOS.keys() - {"Nagle", "switch interval", "session settings"} == {
         hook.name for hook in DEFAULT_HOOKS
     }
 
@@ -293,6 +314,17 @@ def test_each_default_hook_has_a_scenario():
 def test_a_scenario_succeeds_only_with_its_hook(hook, installed, build, directory):
     with local_cluster(build, directory, without="" if installed else hook) as cluster:
         assert SCENARIOS[hook](cluster) is installed
+
+
+@pytest.mark.parametrize("installed", [True, False], ids=["with", "without"])
+def test_a_release_before_5_needs_the_steady_clock(installed, build_before_5, directory):
+    with local_cluster(build_before_5, directory, without="" if installed else "clock") as cluster:
+        assert the_loop_outlasts_a_clock_step(cluster) is installed
+
+
+def test_patroni_5_outlasts_a_clock_step_by_itself(build, directory):
+    with local_cluster(build, directory, without="clock") as cluster:
+        assert the_loop_outlasts_a_clock_step(cluster)
 
 
 def test_postgresql_runs_again_after_a_smart_shutdown(build, directory):
@@ -306,11 +338,16 @@ def test_postgresql_runs_again_after_a_smart_shutdown(build, directory):
         assert "making it a fast one" in node.log
 
 
-def test_other_hooks_are_installed_once_their_feature_is_enabled(build, directory):
+def test_only_the_default_hooks_are_installed_in_strict_mode(build, directory):
     with local_cluster(build, directory) as cluster:
-        node = cluster.primary()
+        node = cluster.primary(kbpg={"strict": True})
         expected = (*DEFAULT_HOOKS, *etcd_client.load_hooks())
         assert set(node.read("/replaced_methods")) == {hook.name for hook in expected}
+
+
+def test_other_hooks_are_installed_once_their_feature_is_enabled(build_before_5, directory):
+    with local_cluster(build_before_5, directory) as cluster:
+        node = cluster.primary()
         assert node.read("/patroni")["kbpg"]["features"] == []
 
         node.configuration["kbpg"] = {"strict": True}

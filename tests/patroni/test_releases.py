@@ -53,7 +53,8 @@ def test_a_node_is_built_fenced_and_promoted_again(release, directory):
         assert "\nkbpg_node_recent_fencings 0\n" in api.request("/metrics").text
         assert api.read("/site")["writable"]
         assert api.request("/everything").text == "no replica can take over"
-        assert "kbpg_no_standby" in (directory / "pgdata/postgresql.conf").read_text()
+        placeholder = "__patroni_strict_sync_replica" if release.startswith("5.") else "kbpg_no_standby"
+        assert placeholder in (directory / "pgdata/postgresql.conf").read_text()
 
         assert api.request("/fence", "POST").text == "fenced"
         assert api.request("/primary").status == 503

@@ -1,4 +1,4 @@
-"""Before clients are paused, warm the caches of a switchover's candidates, and let them replay their backlog."""
+"""Before clients are paused, warm the caches of a switchover's candidates, and let them catch up."""
 
 import math
 import time
@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 from kbpg.cluster.cache_warming import warm_caches
 from kbpg.cluster.pooler_pause import pause_time_limit
-from kbpg.cluster.replicas import NEGLIGIBLE_BACKLOG, list_switchover_candidates
+from kbpg.cluster.replicas import NEGLIGIBLE_BACKLOG, candidate_timeout, list_switchover_candidates
 from kbpg.common.errors import Refused
 from kbpg.common.meter import Meter, StallTimer, format_bytes
 from kbpg.common.wal import PARTIAL_RECORD
 from kbpg.engine.model import Runtime
-from kbpg.services.patroni import NodeStatus, read_nodes
+from kbpg.services.patroni import NodeStatus, read_node, read_nodes
 
 STALL_TIMEOUT = 15.0
 REPLAY_SHARE = 0.75
@@ -34,6 +34,30 @@ def _possible_winners(runtime: Runtime, primary: str) -> list[str]:
         for each in list_switchover_candidates(runtime, primary)
         if each.state == "streaming" and (each.passing or not each.why_not)
     ]
+
+
+def choose_receiving_candidate(runtime: Runtime, primary: str, to: str) -> str:
+    """Return `to` if it receives the primary's WAL. Without `to`, name a replica only if another one does not.
+
+    A replica whose connection has gone silent still counts as streaming. The primary's shutdown would wait for it
+    until `wal_sender_timeout`. Call this after a checkpoint, so that there is new WAL. Raises `Refused`.
+    """
+    names = [to] if to else _possible_winners(runtime, primary)
+    status = read_node(runtime, primary)
+    if status is None:
+        raise Refused(f"cannot switch over: Patroni on {primary} is not responding", hint="kbpg diagnose")
+    timeout = candidate_timeout(runtime.context)
+    for _ in runtime.poll(timeout):
+        replicas = read_nodes(runtime, names)
+        receiving = [name for name, each in replicas.items() if each.received_lsn >= status.current_lsn]
+        if len(receiving) == len(names):
+            return to
+    if not receiving:
+        raise Refused(
+            f"cannot switch over: {' and '.join(names)} did not receive the latest WAL within {timeout:g} s",
+            hint="kbpg status shows the lag of each replica",
+        )
+    return receiving[0]
 
 
 def await_current_candidate(runtime: Runtime, candidates: Sequence[str]) -> None:

@@ -10,7 +10,11 @@ from dataclasses import dataclass, field, replace
 lazy import psycopg
 lazy from psycopg.sql import SQL
 
-from kbpg.cluster.candidate_preparation import await_current_candidate, prepare_candidates
+from kbpg.cluster.candidate_preparation import (
+    await_current_candidate,
+    choose_receiving_candidate,
+    prepare_candidates,
+)
 from kbpg.cluster.client_pause import LENIENT_PAUSE, PauseOptions, pause_clients
 from kbpg.cluster.patroni_change import (
     PatroniRefused,
@@ -94,14 +98,12 @@ class ProxyWriteProbe:
     """Waits until a test write reaches `leader` through each proxy.
 
     `reached` is called in a thread with the name of each proxy that succeeds. `stop` ends the wait early.
-    Unless `synchronous`, the write does not wait for a standby.
     """
 
     runtime: Runtime
     leader: str
     reached: Callable[[str], None]
     stop: threading.Event = field(default_factory=threading.Event)
-    synchronous: bool = True
     seen: dict[str, str] = field(default_factory=dict)
     """Why the last attempt through each proxy failed."""
 
@@ -131,9 +133,7 @@ class ProxyWriteProbe:
     def _attempt_write(self, name: str, found: threading.Event) -> None:
         expected = str(self.runtime.context.inventory.host(self.leader).address)
         try:
-            with write_through_proxy(
-                self.runtime.context, self.runtime.hosts[name], self.synchronous
-            ) as where:
+            with write_through_proxy(self.runtime.context, self.runtime.hosts[name]) as where:
                 if where == expected and not self.stop.is_set():
                     self.reached(name)
                     found.set()
@@ -143,13 +143,7 @@ class ProxyWriteProbe:
 
 
 def resume_when_writable(
-    runtime: Runtime,
-    primary: str,
-    clients: PoolerPause,
-    ends: float,
-    waited: dict[str, float],
-    *,
-    synchronous: bool = True,
+    runtime: Runtime, primary: str, clients: PoolerPause, ends: float, waited: dict[str, float]
 ) -> dict[str, str]:
     """Resume each proxy once a write through it succeeds, and add it to `waited`. Return why the others failed."""
 
@@ -157,12 +151,12 @@ def resume_when_writable(
         clients.resume_clients(proxy)
         waited.setdefault(proxy, time.monotonic() - clients.since)
 
-    probe = ProxyWriteProbe(runtime, primary, resume, synchronous=synchronous)
+    probe = ProxyWriteProbe(runtime, primary, resume)
     return {name: probe.describe_failure(name) for name in probe.wait_for_writes(list(clients.each), ends)}
 
 
 @contextmanager
-def write_through_proxy(context: Context, proxy: Reader, synchronous: bool = True) -> Iterator[str]:
+def write_through_proxy(context: Context, proxy: Reader) -> Iterator[str]:
     """Write through HAProxy on `proxy` and yield the address of the server that committed. Raises `HostError`.
 
     The connection is closed only on exit, because closing takes longer than the write.
@@ -172,8 +166,6 @@ def write_through_proxy(context: Context, proxy: Reader, synchronous: bool = Tru
     login = context.make_login(user, "superuser_password", "postgres", port)
     try:
         with sql.connect(proxy, login, seconds=WRITE_TIMEOUT) as connection:
-            if not synchronous:
-                connection.execute("set synchronous_commit = local")
             yield str(sql.fetch_rows(connection, _TEST_WRITE)[0][0])
     except (OSError, psycopg.Error) as error:
         raise HostError(proxy.name, sql.short_error_message(error)) from error
@@ -310,8 +302,9 @@ def _pause_and_switch_over(
     progress.begin(SwitchoverPhase.CHECKPOINT, doing=doing)
     checked_at = time.monotonic()
     checkpoint_seconds = prepare_shutdown(runtime, leaving)
-    if time.monotonic() - checked_at > SHORT_CHECKPOINT:
-        named = _await_ready_replicas(runtime, leaving, to)
+    receiving = choose_receiving_candidate(runtime, leaving, to)
+    if receiving != to or time.monotonic() - checked_at > SHORT_CHECKPOINT:
+        named = _await_ready_replicas(runtime, leaving, receiving)
     candidates = [named] if named else runtime.context.topology.promotable
     with pause_clients(runtime, leaving, doing, pause_options, replicas=candidates) as clients:
         progress.begin(SwitchoverPhase.REQUEST)
@@ -408,7 +401,10 @@ def _switch_over_while_paused(
         raise NotConverged(
             f"timed out after {deadline.ends - clients.since:.0f} s waiting for a replica to take over "
             f"from {leaving}; clients resume",
-            detail=[silence.message for silence in silences],
+            detail=[
+                *(silence.message for silence in silences),
+                f"if {leaving} has begun to shut down, a node that has every commit is promoted afterwards",
+            ],
             hint=f"kbpg status; {FENCE_HINT}",
         )
     return done
@@ -467,7 +463,8 @@ def _request_switchover(
     """Send the request to the primary's Patroni, which acts at once and responds a second after the lock has moved.
 
     If it does not respond, or the connection is lost, the switchover may continue with PostgreSQL stopped, so clients
-    must stay paused. Only a rejection, or a request that was never sent, sets `stop`.
+    must stay paused. Only a rejection, or a request that was never sent, sets `stop`. The primary does not begin a
+    switchover once this connection is closed (on_host/node/failover_request.py).
     """
     node = NodeFact(runtime.context.inventory.ports.patroni)
     named = {"leader": leaving, **({"candidate": candidate} if candidate else {})}

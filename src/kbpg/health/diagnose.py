@@ -46,6 +46,7 @@ from kbpg.health.checks import (
     secret_files,
     sessions,
     stalls,
+    synchronous,
     system,
     temp_files,
     wraparound,
@@ -80,6 +81,7 @@ def all_checks(capabilities: Capabilities) -> tuple[Check, ...]:
     return (
         network.MTU_CHECK,
         no_primary.CHECK,  # the way out of an outage comes before the repair of single hosts
+        synchronous.CHECK,
         *hosts.HOST_CHECKS,
         *docker.DOCKER_CHECKS,
         *system.SYSTEM_CHECKS,

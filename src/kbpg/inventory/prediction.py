@@ -237,8 +237,8 @@ def predict_data_loss(inventory: Inventory, synchronous: int | None = None) -> D
     """Predict the data loss of a failover; `synchronous` is the number of replicas that commits currently wait for.
 
     With synchronous commit, only a replica that has every acknowledged commit is promoted (Patroni's manual,
-    replication modes), so none is lost, whatever the lag. In quorum mode, a primary without replicas keeps accepting
-    writes, which then exist only there. With asynchronous replication, a replica may be promoted that is up to
+    replication modes), so none is lost, whatever the lag. A primary whose commits wait for no replica has them
+    alone. With asynchronous replication, a replica may be promoted that is up to
     `maximum_lag_on_failover` behind the last position that the primary published (`Ha.is_lagging`, patroni/ha.py).
     The primary publishes it when it renews its lock; one that can no longer renew may write until the lock expires.
     """
@@ -250,11 +250,11 @@ def predict_data_loss(inventory: Inventory, synchronous: int | None = None) -> D
             None,
             f"up to {limit} bytes of WAL plus {timers.ttl} s of writes (asynchronous replication)",
         )
-    if synchronous == 0 and mode == "quorum":
+    if synchronous == 0:
         return DataLoss(
             None, "possibly acknowledged commits, because the primary currently has no synchronous standby"
         )
-    if mode == "strict":
+    if mode == "strict" and inventory.has_failover:
         return DataLoss(0, "no acknowledged commits; with no replica left, writes stop")
     return DataLoss(0, "no acknowledged commits, as long as one replica is streaming")
 

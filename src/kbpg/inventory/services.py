@@ -238,10 +238,10 @@ class Cluster(Section):
         "proxy's address",
     )
     synchronous: Synchronous = Field(
-        "quorum",
-        description="quorum: a commit waits for any one replica (any two with five hosts); with no replica left, "
-        "writes continue while the consensus store has a quorum; strict: with no replica left, writes stop; off: "
-        "asynchronous, so a failover may lose acknowledged commits. Patroni before 4.0 uses named synchronous "
+        "strict",
+        description="strict: a commit waits for any one replica (any two with five hosts), also if none is left; "
+        "quorum: with no replica left, the primary commits alone; off: asynchronous, so a failover may lose "
+        "acknowledged commits. Without failover, commits never wait. Patroni before 4.0 uses named synchronous "
         "standbys instead of quorum commit, and losing one stalls commits for about `ttl`",
     )
     failsafe_mode: bool = Field(
@@ -263,7 +263,10 @@ class Versions(Section):
         16,
         description="PostgreSQL major version: 16, 17, 18 or 19; after install, only kbpg upgrade changes it",
     )
-    patroni: Release = Field("4.1.6", description="Patroni version, from 3.3.6 to 4.x")
+    patroni: Release = Field(
+        "5.0.0",
+        description="Patroni version, from 3.3.6 to 5.x. Releases before 5.0.0 can lose acknowledged commits",
+    )
     pgvector: Release = Field(
         "0.8.1", description="pgvector version; the shipped inventory sets a newer one than this default"
     )

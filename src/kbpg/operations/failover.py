@@ -10,15 +10,18 @@ from kbpg.cluster.outage.refusals import require_permit
 from kbpg.cluster.outage.state import Outage
 from kbpg.cluster.patroni_change import response_message, send_patroni_request
 from kbpg.cluster.replicas import recovery_state_fact
+from kbpg.cluster.switchover import write_directly
 from kbpg.common.errors import HostError, NotConverged
 from kbpg.engine.model import Runtime
 from kbpg.services.layout import PATRONI
-from kbpg.services.patroni import NodeFact, member_name, read_nodes
+from kbpg.services.patroni import STRICT_KEY, ConfigFact, NodeFact, member_name, read_node, read_nodes
 from kbpg.steps.resources.container import read_log_tail
 from kbpg.steps.resources.wal_position import read_wal_positions
 
 PROMOTION_TIMEOUT = 120.0
 """Seconds without progress until a promotion has failed. The candidate replays its WAL first."""
+COMMIT_TIMEOUT = 30.0
+"""Seconds without progress for a replica to follow the new primary, and confirm a commit."""
 RESPONSE_TIMEOUT = 60.0
 """Seconds for Patroni's response to `/failover`; it waits several HA cycles for the outcome."""
 REJECTION_STATUSES = (400, 401, 403, 412)
@@ -65,10 +68,38 @@ def fail_over(runtime: Runtime, outage: Outage, action: Promote, permit: Permit)
     return await_promotion(runtime, action.node)
 
 
+def leaves_one_node(outage: Outage, host: str) -> bool:
+    """Return whether no replica could follow `host` at once. One that is ahead must be rewound first."""
+    ahead = outage.nodes_ahead_of(outage.node(host))
+    return not any(node.is_candidate and node.name != host and node not in ahead for node in outage.nodes)
+
+
+def is_waiting_alone(runtime: Runtime, host: str) -> bool:
+    """Return whether `host` is the only primary, and strict mode makes its commits wait for a replica."""
+    status = read_node(runtime, host)
+    if not (status and status.is_primary) or status.is_standby_leader or status.has_synchronous_standby:
+        return False
+    config = runtime.read(ConfigFact(runtime.context.inventory.ports.patroni), host)
+    return bool(config and config.get(STRICT_KEY)) and read_outage(runtime).primaries == (host,)
+
+
+def await_commit(runtime: Runtime, primary: str) -> None:
+    """Wait until a test write commits. Raises `NotConverged`."""
+    for _ in poll_while_advancing(runtime, runtime.context.topology.promotable, COMMIT_TIMEOUT):
+        try:
+            write_directly(runtime.context, runtime.hosts[primary])
+        except HostError as error:
+            problem = error.reason
+        else:
+            return
+    raise NotConverged(f"{primary} is the primary, but a test write fails: {problem}", hint="kbpg diagnose")
+
+
 def request_promotion(runtime: Runtime, permit: Permit) -> None:
     """Send kbpg's only `/failover` request. Raises `HostError`.
 
-    An inconclusive response is no error: the caller polls the outcome.
+    The candidate acts on it only while this connection is open (on_host/node/failover_request.py). An inconclusive
+    response is no error: the caller polls the outcome.
     """
     host = permit.node
     member = member_name(runtime.facts, NodeFact(runtime.context.inventory.ports.patroni), host)

@@ -12,6 +12,7 @@ from kbpg.cluster.outage.permit import Fence, Promote
 from kbpg.cluster.outage.reader import OutageReader, unreachable_hosts
 from kbpg.cluster.outage.refusals import require_permit
 from kbpg.cluster.outage.state import most_advanced
+from kbpg.cluster.single_copy import allow_single_copy
 from kbpg.cluster.switchover import write_directly
 from kbpg.common.errors import HostError, NotConverged, Refused
 from kbpg.common.local import load_host_script
@@ -20,7 +21,6 @@ from kbpg.engine.transport.host import Writer
 from kbpg.operations.failover import PROMOTION_TIMEOUT, fail_over, read_failover_state
 from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import (
-    LEADER_ROLES,
     ClusterFact,
     Member,
     NodeFact,
@@ -42,6 +42,10 @@ class FencePlan:
     at_risk: tuple[str, ...]
     manual: bool
 
+    @property
+    def leaves_one_node(self) -> bool:
+        return len(self.replicas) == 1
+
 
 def _read_nodes(runtime: Runtime) -> tuple[dict[str, NodeStatus], dict[str, dict[str, Member]]]:
     """Return each responding node's status, and its view of the members. All are keyed by inventory name."""
@@ -57,7 +61,7 @@ def _read_nodes(runtime: Runtime) -> tuple[dict[str, NodeStatus], dict[str, dict
 
 
 def _lock_holders(views: Mapping[str, Mapping[str, Member]]) -> set[str]:
-    return {name for view in views.values() for name, member in view.items() if member.role in LEADER_ROLES}
+    return {name for view in views.values() for name, member in view.items() if member.holds_leader_lock}
 
 
 def plan_fencing(runtime: Runtime, given_up: Collection[str] = ()) -> FencePlan:
@@ -123,6 +127,8 @@ def await_successor(runtime: Runtime, plan: FencePlan) -> str:
         and not _lock_holders(_read_nodes(runtime)[1])
     ):
         _promote_replica(runtime, plan)
+    if plan.leaves_one_node:
+        allow_single_copy(runtime, plan.replicas[0])
     problem = "no replica was promoted"
     for _ in runtime.poll(over=NodeProgress(runtime, plan.replicas, seconds).has_stalled):
         for name in (name for name, node in _read_nodes(runtime)[0].items() if node.is_primary):

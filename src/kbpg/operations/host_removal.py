@@ -15,6 +15,7 @@ from kbpg.cluster.disruption import require_remaining_nodes_connect
 from kbpg.cluster.patroni_change import patch_dynamic_config, wake_patroni
 from kbpg.cluster.replica_drain import draining_replica
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
+from kbpg.cluster.single_copy import allow_single_copy
 from kbpg.cluster.switchover import switchover
 from kbpg.common.errors import KbpgError, NotConverged, Refused
 from kbpg.engine.context import Context
@@ -250,8 +251,6 @@ class Removal:
             self._remove_node(host)
         if any(each.name == self.primary for each in nodes):
             self._hand_over()
-        if alive and not self._target.inventory.has_failover:
-            patch_dynamic_config(self._runtime, self.primary, {"synchronous_mode_strict": False})
         for host in sorted(alive, key=lambda each: each.name in self._member_leaders(), reverse=True):
             self._remove_node(host)
         for host in self.hosts:
@@ -293,6 +292,8 @@ class Removal:
             store_operations(runtime).keep_quorum_without(host.name, address)
         if reachable:
             with draining_replica(runtime, reachable):
+                if not self._target.inventory.has_failover:
+                    allow_single_copy(runtime, self.primary)
                 stop_patroni_container(runtime, reachable, check=False)
             runtime.hosts[reachable].run(["docker", "rm", "--force", "--volumes", PATRONI])
             with suppress(KbpgError):  # commits may be waiting for that node

@@ -15,6 +15,7 @@ from kbpg.cluster.outage.reader import read_outage
 from kbpg.cluster.outage.refusals import require_permit
 from kbpg.cluster.patroni_change import patch_dynamic_config, request_patroni_change
 from kbpg.cluster.replicas import ReplicaInspector
+from kbpg.cluster.single_copy import allow_single_copy
 from kbpg.common.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.common.local import load_host_script
 from kbpg.engine.model import Runtime
@@ -26,7 +27,7 @@ from kbpg.services.checkpointer import restart_patroni_container
 from kbpg.services.divergence import Branch, BranchFact
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
-from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact, streaming_replicas
+from kbpg.services.patroni import ClusterFact, NodeFact, streaming_replicas
 from kbpg.steps.resources.container import read_log_tail
 
 DIVERGED_SUFFIX = ".diverged-"
@@ -47,6 +48,7 @@ class Resolution:
     branches: Mapping[str, Branch]
     replaced: tuple[str, ...]
     at_risk: tuple[str, ...]
+    leaves_one_node: bool = False
 
 
 def read_branches(runtime: Runtime) -> dict[str, Branch]:
@@ -85,7 +87,8 @@ def plan_resolution(runtime: Runtime, primary: str) -> Resolution:
                 f"cannot clone {primary} to {name}: {why}", hint="fix that, and run this command again"
             )
         require_disk_space(runtime, seen, keep=True, then="run this command again")
-    return Resolution(primary, branches, tuple(replaced), permit.at_risk)
+    is_alone = staying.intersection(context.topology.promotable) == {primary}
+    return Resolution(primary, branches, tuple(replaced), permit.at_risk, leaves_one_node=is_alone)
 
 
 def resolve(runtime: Runtime, plan: Resolution) -> dict[str, list[str]]:
@@ -100,6 +103,8 @@ def resolve(runtime: Runtime, plan: Resolution) -> dict[str, list[str]]:
             _restart_patroni(runtime, name)
         _pass_abandoned_timelines(runtime, plan)
         _await_leader_lock(runtime, permit)
+        if plan.leaves_one_node:
+            allow_single_copy(runtime, plan.primary)
     except KbpgError as error:
         error.detail = (*error.detail, "Patroni may still be paused, so that it rewinds no node")
         error.hint = "kbpg diagnose"
@@ -176,9 +181,7 @@ def _await_leader_lock(runtime: Runtime, permit: Permit) -> None:
         facts = runtime.refresh_facts({primary: (node, cluster)})
         if (found := facts.get_or_none(node, primary)) is None:
             continue
-        leaders = [
-            each.name for each in facts.get_or_none(cluster, primary) or () if each.role in LEADER_ROLES
-        ]
+        leaders = [each.name for each in facts.get_or_none(cluster, primary) or () if each.holds_leader_lock]
         if found.is_primary and leaders == [found.name]:
             return
         with suppress(HostError):  # the next poll shows the outcome

@@ -28,6 +28,10 @@ HOT_STANDBY_LIMITS = {
 }
 """What must be at least as high on a replica as on the primary, with Patroni's minimum and default (CMDLINE_OPTIONS
 in patroni/postgresql/config.py)."""
+STRICT_KEY = "synchronous_mode_strict"
+SUSPENDED_KEY = "kbpg_strict_suspended"
+STRICT_SUSPENDED = {STRICT_KEY: False, SUSPENDED_KEY: True}
+"""Strict mode is off until a replica follows. The primary then turns it on (on_host/node/single_copy.py)."""
 
 
 def build_dynamic_config(inventory: Inventory, parameters: Mapping[str, Parameter]) -> dict[str, Any]:
@@ -50,7 +54,7 @@ def build_dynamic_config(inventory: Inventory, parameters: Mapping[str, Paramete
         "check_timeline": True,  # a replica on an older timeline is not promoted
         "failsafe_mode": inventory.cluster.failsafe_mode,
         "synchronous_mode": synchronous_mode(inventory),
-        "synchronous_mode_strict": inventory.cluster.synchronous == "strict",
+        STRICT_KEY: inventory.cluster.synchronous == "strict",
         "synchronous_node_count": synchronous_node_count(len(inventory.topology.voters)),
         **(
             {"member_slots_ttl": timers.member_slots_ttl}
@@ -102,7 +106,7 @@ REST_USER = "kbpg"
 SYNCHRONOUS_STATES = ("sync", "quorum")
 """The sync_state values of a synchronous standby."""
 LEADER_ROLES = frozenset({"primary", "master", "standby_leader", "leader"})
-"""The primary's role: `/patroni` reports master (3.3) or primary (4.x), `/cluster` reports leader in both."""
+"""The primary's role: `/patroni` reports master (3.3) or primary, and `/cluster` reports leader."""
 CLONING_STATE = "creating replica"
 """The state of a node that is being cloned (`create_replica`, patroni/postgresql/bootstrap.py)."""
 
@@ -217,6 +221,10 @@ class NodeStatus:
         return self.role in LEADER_ROLES and self.state == "running"
 
     @property
+    def has_synchronous_standby(self) -> bool:
+        return any(each.sync_state in SYNCHRONOUS_STATES for each in self.replicas)
+
+    @property
     def is_standby_leader(self) -> bool:
         """Return whether it streams from the other site. Within its own site it counts as the primary."""
         return self.role == "standby_leader"
@@ -236,6 +244,11 @@ class Member:
     state: str
     host: str
     lag: int | None
+
+    @property
+    def holds_leader_lock(self) -> bool:
+        """Since Patroni 5, the holder's role is `promoted` until PostgreSQL has left recovery."""
+        return self.role in (*LEADER_ROLES, "promoted")
 
 
 @dataclass(frozen=True)

@@ -22,8 +22,6 @@ WAITING = "select count(*) from pg_stat_activity where wait_event = 'SyncRep'"
 
 
 def test_a_wal_receiver_does_not_confirm_a_commit(cluster):
-    cluster.set("cluster", synchronous="strict")
-    cluster.apply()
     primary, *replicas = primary_and_replicas(cluster)
     sources = ",".join(cluster.addresses[host] for host in replicas)
     rule = f"INPUT -s {sources} -p tcp --dport 5432 -j REJECT --reject-with tcp-reset"
@@ -31,7 +29,7 @@ def test_a_wal_receiver_does_not_confirm_a_commit(cluster):
         with undone(cluster, primary, f"iptables -I {rule}", f"iptables -D {rule}"):
             psql(cluster, primary, "select pg_terminate_backend(pid) from pg_stat_replication")
             cluster.until(
-                lambda: "db-" not in psql(cluster, primary, "show synchronous_standby_names"),
+                lambda: "Commits will be delayed" in cluster.sh(primary, "docker logs patroni 2>&1"),
                 30,
                 "Patroni has no synchronous standby",
             )

@@ -30,8 +30,8 @@ def test_manual_failover_promotes_only_a_node_with_every_acknowledged_write(clus
     refusal = run(cluster, "failover", "--to", behind, "--yes", code=1).err
     assert f"{behind} is not the most advanced node" in refusal
 
-    run(cluster, "failover", "--to", ahead, "--yes")
     cluster.sh(behind, "iptables -F INPUT")
+    run(cluster, "failover", "--to", ahead, "--yes")
     run(cluster, "resume")
     cluster.sh(old, "docker start patroni")
     cluster.await_streaming(90)

@@ -53,8 +53,6 @@ def test_a_hung_archiver_does_not_keep_the_former_primary_from_rejoining(cluster
 @pytest.mark.layout("backup")
 def test_a_strict_cluster_resumes_its_clients_after_a_restore(cluster):
     cluster = BackupCluster(cluster)
-    cluster.set("cluster", synchronous="strict")
-    cluster.apply()
     load = Load(cluster, 2)
     try:
         result = cluster.json("restore", "--to", cluster.now())

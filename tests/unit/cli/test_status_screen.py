@@ -230,7 +230,9 @@ def test_problems_that_do_not_fit_on_the_screen_are_counted() -> None:
     shown = [line.text for line in format_status_screen(changed(HEALTHY, members=(leader(), *members)))]
     assert sum("unreachable: connection to" in text for text in shown) == 1
     assert "and 40 more" in shown  # commits wait too, because no replica streams
-    assert shown[-1].startswith("hint: kbpg diagnose")
+    assert shown[0].endswith("commits wait for a replica")
+    assert shown[-2].startswith("hint: kbpg diagnose")
+    assert shown[-1].endswith("kbpg failover --to db-master-01 --accept-loss")
 
 
 @pytest.mark.parametrize(

@@ -194,4 +194,4 @@ def test_failed_check_shows_its_evidence() -> None:
     lines = to_plain_text(format_results(document(broken), [])).splitlines()
     at = next(i for i, line in enumerate(lines) if "✗ Patroni REST" in line)
     assert lines[at].endswith("db-3: nothing answers there")
-    assert lines[at + 1] == "      db-1: Patroni 4.1.6, primary, running"
+    assert lines[at + 1] == "      db-1: Patroni 5.0.0, primary, running"

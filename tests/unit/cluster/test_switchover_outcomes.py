@@ -67,6 +67,7 @@ class Scenario:
             "can_leave_choice_to_patroni": lambda *_: self.fit,
             "draining_replica": lambda *_: nullcontext(),
             "prepare_candidates": lambda *_: None,
+            "choose_receiving_candidate": lambda _runtime, _primary, to: to,
             "await_replicas_eligible": lambda *_: self.asked.append("fitness"),
             "prepare_shutdown": lambda *_: self.asked.append("checkpoint") or 0.0,
             "await_rewinds": lambda *_: self.asked.append("rewinds"),

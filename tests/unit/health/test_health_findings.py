@@ -892,7 +892,7 @@ def strange_slot(scenario: Scenario) -> None:
 
 
 def other_patroni(scenario: Scenario) -> None:
-    scenario.change("db-3", scenario.ask.node, version="3.3.11")
+    scenario.change("db-3", scenario.ask.node, version="5.0.1")
 
 
 REJECTED = (
@@ -1904,7 +1904,12 @@ def test_patroni_3_calls_its_leader_master() -> None:
 def test_strict_synchronous_mode_reports_blocked_writes() -> None:
     scenario = Scenario(INVENTORY.replace("{name: test}", "{name: test, synchronous: strict}"))
     asynchronous(scenario)
-    assert "writes are blocked" in scenario.diagnose().findings_with_ids("synchronous-missing")[0].seen
+    first = scenario.diagnose().findings[0]
+    assert (first.id, first.seen) == (
+        "synchronous-missing",
+        "commits on db-1 wait for a replica, so applications cannot write",
+    )
+    assert first.evidence[-1].endswith("failover --to db-1 --accept-loss")
 
 
 def test_findings_that_explain_each_other_are_all_shown() -> None:

@@ -198,6 +198,7 @@ def test_slot_is_not_created_if_all_slots_are_in_use() -> None:
 def test_remedy_for_manually_disabled_synchronous_mode_is_step_02() -> None:
     scenario = Scenario()
     asynchronous(scenario)
+    scenario.change("db-1", scenario.ask.postgres, commits_wait=False)
     assert one(scenario, "synchronous-missing").remedy == "kbpg status"
     for name in scenario.context.db_names:
         scenario.report(

@@ -12,14 +12,14 @@ def findings(scenario):
 
 
 @pytest.mark.parametrize(
-    ("version", "reported"), [("3.3.11", True), ("4.1.5", True), ("4.1.6", False), ("4.1.10", False)]
+    ("version", "reported"), [("3.3.11", True), ("4.1.6", True), ("4.1.10", True), ("5.0.0", False)]
 )
 def test_releases_with_faults_in_synchronous_replication(version, reported):
     scenario = Scenario()
     for host in scenario.context.db_names:
         scenario.change(host, scenario.ask.node, version=version)
     found = findings(scenario).get("patroni-outdated")
-    assert (found and found.severity) == (Severity.NOTICE if reported else None)
+    assert (found and found.severity) == (Severity.WARNING if reported else None)
 
 
 def test_the_remedy_promotes_the_node_with_the_later_timeline():

@@ -166,7 +166,7 @@ def _session_pool(scenario: Scenario) -> None:
         (lambda w: w.stop("proxy-1", "haproxy"), "haproxy-port", "proxy-1: nothing answers there"),
         (lambda w: w.stop("proxy-2", "pgbouncer"), "pgbouncer", "proxy-2: container pgbouncer is exited"),
         (lambda w: w.stop("db-3", "patroni"), "rest", "db-3: nothing answers there"),
-        (lambda w: w.change("db-2", w.ask.node, version="3.3.6"), "rest", "Patroni 3.3.6, expected 4.1.6"),
+        (lambda w: w.change("db-2", w.ask.node, version="3.3.6"), "rest", "Patroni 3.3.6, expected 5.0.0"),
         (lambda w: w.change("db-1", w.ask.node, paused=True), "rest", "Patroni is paused"),
         (lambda w: w.off("proxy-1"), "haproxy", "no answer from proxy-1:22"),
     ],

@@ -269,7 +269,15 @@ def test_an_endless_file_is_refused_as_too_large() -> None:
 
 @pytest.mark.parametrize(
     ("version", "fine"),
-    [("3.3.5", False), ("3.3.6", True), ("3.3.11", True), ("4.0.0", True), ("4.1.5", True), ("5.0.0", False)],
+    [
+        ("3.3.5", False),
+        ("3.3.6", True),
+        ("3.3.11", True),
+        ("4.0.0", True),
+        ("4.1.5", True),
+        ("5.0.0", True),
+        ("6.0.0", False),
+    ],
 )
 def test_versions_of_patroni(version: str, fine: bool) -> None:
     if fine:

@@ -32,9 +32,9 @@ def test_a_new_inventory_needs_none():
         ("\nconsensus: etcd", "\nconsensus: raft", RAFT),
         ("\nfailover: fast", "\nfailover: instant", {*INSTANT, "etcd-failsafe"}),
         ("\nfailover: fast", "\nfailover: balanced", {"etcd-failsafe"}),
-        ("#synchronous: quorum", "synchronous: strict", set()),
-        ("#patroni: 4.1.6", "patroni: 3.3.6", {"rest-idle-timeout"}),
-        ("#patroni: 4.1.6", "patroni: 4.1.5", {"rest-idle-timeout", "rest-shutdown"}),
+        ("#synchronous: strict", "synchronous: quorum", set()),
+        ("#patroni: 5.0.0", "patroni: 3.3.6", {"rest-idle-timeout"}),
+        ("#patroni: 5.0.0", "patroni: 4.1.5", {"rest-idle-timeout", "rest-shutdown"}),
     ],
 )
 def test_a_feature_brings_its_own(old, new, expected):

@@ -107,7 +107,8 @@ def test_a_crashed_primary_may_be_restarted_before_a_failover(tmp_path: Path) ->
         ("quorum", None, 0, "no acknowledged commits"),
         ("quorum", 2, 0, "no acknowledged commits"),
         ("quorum", 0, None, "currently has no synchronous standby"),
-        ("strict", 0, 0, "writes stop"),
+        ("strict", None, 0, "writes stop"),
+        ("strict", 0, None, "currently has no synchronous standby"),
         ("off", 0, None, "up to 1048576 bytes of WAL plus 20 s of writes"),
     ],
 )

@@ -117,16 +117,6 @@ def test_pgbouncer_restarts_for_18_because_a_reload_does_not_change_what_it_trac
     assert one["px-1", "container:pgbouncer"].spec != other["px-1", "container:pgbouncer"].spec
 
 
-def test_strict_synchronous_replication_is_suspended_only_for_a_single_node():
-    whole = context()
-    cluster = whole.inventory.cluster.model_copy(update={"synchronous": "strict"})
-    old = side_context(
-        replace(whole, inventory=whole.inventory.model_copy(update={"cluster": cluster})), STATE, 16
-    )
-    assert old.inventory.cluster.synchronous == "quorum"
-    assert side_context(old, STATE, 18).inventory.cluster.synchronous == "strict"
-
-
 def test_the_db_hosts_cannot_be_changed_during_an_upgrade():
     with pytest.raises(Refused, match="db hosts in the inventory have changed"):
         side_context(context(), STATE.with_host("db-4", 18), 18)
@@ -146,7 +136,11 @@ def test_slot_names_are_valid_and_differ_between_the_clusters():
 
 def test_the_new_cluster_inherits_neither_a_pause_nor_slots():
     config = {"ttl": 20, "pause": True, "slots": {"a": {}}, "synchronous_mode_strict": True}
-    assert new_dynamic_config(config) == {"ttl": 20, "synchronous_mode_strict": False}
+    assert new_dynamic_config(config) == {
+        "ttl": 20,
+        "synchronous_mode_strict": False,
+        "kbpg_strict_suspended": True,
+    }
 
 
 def test_an_image_knows_the_versions_that_it_can_update_from():

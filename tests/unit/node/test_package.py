@@ -65,7 +65,7 @@ def test_each_hook_fits_and_has_a_method_of_its_own():
 
 def test_the_manual_lists_every_hook_endpoint_and_patch():
     first_column = " ".join(re.findall(r"(?m)^\| (.*?) \|", MANUAL.read_text(encoding="utf-8")))
-    hooks = {hook.name for hook in all_hooks()}
+    hooks = {hook.name for hook in all_hooks()} | {"Etcd3._do_refresh_lease"}  # declared only before 5.0
     endpoints = {name.removeprefix("do_").replace("_", " /") for name in ENDPOINTS}
     patches = {path.name for path in (templates_directory() / "patroni/patches").iterdir()}
     assert set(re.findall("`(.*?)`", first_column)) == hooks | endpoints | patches

@@ -243,7 +243,7 @@ def test_cutover_is_not_rolled_back_after_clients_resume(
         raise HostError("db-2", "the SSH connection was lost")
 
     seen: list[str] = []
-    for name in ("_pause_patroni_for_cutover", "_start_copy", "checkpoint"):
+    for name in ("_pause_patroni_for_cutover", "_start_copy", "checkpoint", "allow_single_copy"):
         patch_restore(monkeypatch, name, lambda runtime, _: None)
     patch_restore(monkeypatch, "_prepare_copy_for_cutover", lambda runtime, change: change)
     patch_restore(monkeypatch, "_apply_step_collecting_failures", lambda *_: {})

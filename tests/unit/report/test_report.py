@@ -99,7 +99,7 @@ def test_predicted_downtime_is_shown_next_to_not_measured(healthy: Document) -> 
     for text in (Page(render_html(healthy)).text, render_markdown(healthy)):
         assert "21.9 s (19–25)" in text
         assert text.count("not measured yet") == 4
-        assert "no acknowledged commits, as long as one replica is streaming" in text
+        assert "no acknowledged commits; with no replica left, writes stop" in text
 
 
 def test_a_drill_that_was_measured_is_shown_with_its_date() -> None:
@@ -165,7 +165,7 @@ def test_junit_counts_and_names(broken: Document) -> None:
     failure = rest.find("failure")
     assert failure is not None
     assert failure.get("message") == "db-3: nothing answers there"
-    assert "db-1: Patroni 4.1.6" in str(failure.text)
+    assert "db-1: Patroni 5.0.0" in str(failure.text)
 
 
 # --- escaping and masking -------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ def parameters(disks, initial="8GB", cluster=CONTEXT):
         found[name][DiskSizeFact("/opt/keybuzz").key] = 20 * GB
         found[name][DiskSizeFact(DATA).key] = size * GB
         found[name][InitialTempFileLimitFact(f"{DATA}/pgdata").key] = initial
-    present = {"postgresql": {"parameters": {"temp_file_limit": "5GB"}}}
+    present = {"synchronous_mode_strict": True, "postgresql": {"parameters": {"temp_file_limit": "5GB"}}}
     return desired_configuration(cluster, knowing(found, CLUSTER), present)["postgresql"]["parameters"]
 
 

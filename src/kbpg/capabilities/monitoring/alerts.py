@@ -438,8 +438,7 @@ def _replication_alerts(inventory: Inventory) -> Iterator[AlertRule]:
             'sum({__name__=~"patroni_(quorum|sync)_standby", $here}) == 0'
             + " unless max(kbpg_site_standby{$here}) == 1" * bool(inventory.site),
             "There is no synchronous standby",
-            "all replicas are down or lagging: new commits exist only on the primary, or block (with "
-            "cluster.synchronous: strict)",
+            "all replicas are down or lagging: commits wait, or exist only on the primary",
             "kbpg diagnose",
         )
 

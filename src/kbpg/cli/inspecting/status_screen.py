@@ -24,6 +24,7 @@ from kbpg.cluster.assessment.state import (
 )
 from kbpg.cluster.assessment.verdict import ClusterVerdict
 from kbpg.cluster.assessment.verifications import PromiseStatus, summarize_promises
+from kbpg.cluster.single_copy import describe_continuing_alone
 from kbpg.common.meter import format_estimate
 from kbpg.health.status import ClusterStatus, DowntimePrediction, Endpoints
 
@@ -60,12 +61,10 @@ def format_status_screen(status: ClusterStatus) -> list[Line]:
         ),
     ]
     notes = [Line(truncate(f"note: {note}"), Style.QUIET) for note in _collect_notes(status)]
-    problems = _format_problems(
-        status.health.listed_problems, SCREEN_HEIGHT - len(shown) - (len(notes) + 1 if notes else 0) - 1
-    )
-    if status.health.verdict is not ClusterVerdict.HEALTHY:
-        problems.append(Line("hint: kbpg diagnose shows the cause and the fix", Style.HINT))
-    else:
+    hints = _format_hints(status)
+    used = len(shown) + (len(notes) + 1 if notes else 0) + max(len(hints), 1)
+    problems = [*_format_problems(status.health.listed_problems, SCREEN_HEIGHT - used), *hints]
+    if not hints:
         notes.append(
             Line("note: kbpg diagnose also checks disks, certificates, settings and data", Style.QUIET)
         )
@@ -92,6 +91,18 @@ def status_to_json(status: ClusterStatus) -> dict[str, Any]:
         "notes": status.notes,
         **{key: value for section in status.sections for key, value in section.json.items()},
     }
+
+
+def _format_hints(status: ClusterStatus) -> list[Line]:
+    state = status.health.state
+    if state.leader and state.commits_blocked:
+        return [
+            Line("hint: kbpg diagnose shows how to bring a replica back", Style.HINT),
+            Line(describe_continuing_alone("kbpg", state.leader), Style.HINT),
+        ]
+    if status.health.verdict is ClusterVerdict.HEALTHY:
+        return []
+    return [Line("hint: kbpg diagnose shows the cause and the fix", Style.HINT)]
 
 
 def _format_headline(status: ClusterStatus) -> str:

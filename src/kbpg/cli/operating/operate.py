@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from kbpg.cli.console import Line, Style, require_confirmation
+from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import (
     IgnoreUnfinishedOption,
@@ -24,16 +24,19 @@ from kbpg.cli.session_setup import (
     confirm_switchover,
     open_command,
 )
+from kbpg.cli.single_copy import format_single_copy_warning
 from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.client_pause import PauseOptions
 from kbpg.cluster.disruption import require_node_returns
 from kbpg.cluster.outage.permit import Permit, Promote
+from kbpg.cluster.outage.reader import read_outage
 from kbpg.cluster.outage.refusals import require_permit
 from kbpg.cluster.outage.state import Node, Outage
 from kbpg.cluster.patroni_change import require_movable_lock
 from kbpg.cluster.replica_drain import draining_replica
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.shutdown import require_not_stalled
+from kbpg.cluster.single_copy import allow_single_copy
 from kbpg.cluster.switchover import SwitchoverResult, await_former_primary
 from kbpg.cluster.switchover import switchover as hand_over
 from kbpg.common.errors import Exit, HostError, Refused, UsageError
@@ -45,7 +48,14 @@ from kbpg.engine.transport.options import SHORT_DEADLINE
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.operations import patroni_pause, split_brain
-from kbpg.operations.failover import fail_over, read_failover_state, require_may_resume
+from kbpg.operations.failover import (
+    await_commit,
+    fail_over,
+    is_waiting_alone,
+    leaves_one_node,
+    read_failover_state,
+    require_may_resume,
+)
 from kbpg.operations.hooks import OperationHooks
 from kbpg.operations.reinit import reinitialize
 from kbpg.operations.restart import RestartResult, restart_nodes
@@ -186,18 +196,47 @@ def run_failover(options: Options, to: str, *, accept_loss: bool) -> None:
     inventory.require_db_host(inventory.host(to).name)
     inventory.topology.require_promotable(to)
     with open_command(options, "failover", FAILOVER_NEEDS) as (console, _, runtime):
+        if accept_loss and is_waiting_alone(runtime, to):
+            _continue_alone(options, console, runtime, to)
+            return
         outage = read_failover_state(runtime)
         console.stop_spinner()
         action = Promote(to)
         permit = require_permit(outage, action, given_up=runtime.context.db_names if accept_loss else ())
         candidate = outage.node(to)
         console.log([*format_wal_positions(outage), *format_data_loss(outage, permit)])
-        if not options.yes:
-            raise Refused("nothing was changed", hint="use --yes to proceed")
+        is_alone = leaves_one_node(outage, to)
+        if is_alone:
+            console.log(format_single_copy_warning(inventory, to))
+        _require_yes(options)
         console.show_spinner(f"failover to {to}")
         timeline = fail_over(runtime, outage, action, permit)
+        if is_alone:
+            allow_single_copy(runtime, to)
+        await_commit(runtime, to)
     document = _failover_result_to_json(outage, candidate, timeline)
     console.report(document, _format_failover_result(outage, to, timeline))
+
+
+def _require_yes(options: Options) -> None:
+    if not options.yes:
+        raise Refused("nothing was changed", hint="use --yes to proceed")
+
+
+def _continue_alone(options: Options, console: Console, runtime: Runtime, primary: str) -> None:
+    outage = read_outage(runtime)
+    console.stop_spinner()
+    console.log(format_single_copy_warning(runtime.context.inventory, primary))
+    _require_yes(options)
+    allow_single_copy(runtime, primary)
+    await_commit(runtime, primary)
+    node = outage.node(primary)
+    document = _failover_result_to_json(outage, node, node.position.timeline if node.position else 0)
+    lines = [
+        Line(f"{primary} accepts writes; strict mode returns when a replica follows", Style.GOOD),
+        Line("bring a replica back with kbpg diagnose", Style.HINT),
+    ]
+    console.report(document, lines)
 
 
 def resolve_split_brain(options: Options, to: str) -> None:
@@ -213,6 +252,8 @@ def resolve_split_brain(options: Options, to: str) -> None:
         console.stop_spinner()
         console.log([Line(text) for text in lines])
         console.log(format_possible_loss(name for name in plan.at_risk if name not in plan.replaced))
+        if plan.leaves_one_node:
+            console.log(format_single_copy_warning(inventory, to))
         require_confirmation(options, console, f"continue with only the writes that {to} has?")
         console.show_spinner(f"failover to {to}")
         kept = split_brain.resolve(runtime, plan)
@@ -410,8 +451,12 @@ def switchover(
         console.show_spinner(f"waiting for {leaving} to restart as a replica")
         rejoined = await_former_primary(runtime, done)
         document = {**asdict(done), "rejoined": rejoined}
-        console.report(document, _format_switchover_result(done, rejoined=rejoined))
-    raise typer.Exit(int(Exit.FAILED if done.problems else Exit.OK))
+        lines = _format_switchover_result(done, rejoined=rejoined)
+        has_other_primary = to not in ("", done.leader)
+        if has_other_primary:
+            lines.append(Line(f"{to} was not promoted: kbpg logs --host {to} patroni shows why", Style.BAD))
+        console.report(document, lines)
+    raise typer.Exit(int(Exit.FAILED if done.problems or has_other_primary else Exit.OK))
 
 
 @app.command("reconnect")

@@ -18,9 +18,11 @@ from kbpg.cli.session_setup import (
     open_command,
     warning_printer,
 )
+from kbpg.cli.single_copy import format_single_copy_warning
 from kbpg.cluster import consensus_members
 from kbpg.cluster.outage.reader import read_outage
 from kbpg.cluster.outage.verdict import decide
+from kbpg.cluster.single_copy import allow_single_copy
 from kbpg.common.errors import Exit, Refused, UsageError
 from kbpg.credentials.model import SERVICE_SECRETS
 from kbpg.engine.facts import Facts
@@ -144,13 +146,14 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> None:
         before = work.read_state()
         console.stop_spinner()
         require_may_rebuild(before)
-        console.log(format_rebuild_plan(before))
+        console.log([*format_rebuild_plan(before), *_format_single_copy(runtime, without)])
         if not options.yes:
             _require_confirmation_word()
         console.show_spinner("consensus rebuild")
         before = _recheck_after_confirmation(work, before)
         recovery.begin()
         leader = work.run(before)
+        _allow_single_copy_if_alone(runtime, leader, without)
         _finish_recovery(recovery)
         found = consensus_members.read_consensus(runtime)
     done = Line(f"{leader} is the primary, and the other nodes have joined it", Style.GOOD)
@@ -167,6 +170,7 @@ def _rebuild_empty(
     lines = [*format_members(consensus_members.read_consensus(runtime)), Line()]
     lines += [Line("the members' data is moved aside, and they start empty")] * plan.reset
     lines.append(Line(f"{plan.primary} will be the primary, and write the cluster's keys again"))
+    lines += _format_single_copy(runtime, without)
     console.log([*lines, *_format_power_off_warning([name for name in without if name not in runtime.hosts])])
     if not options.yes:
         _require_confirmation_word()
@@ -177,6 +181,7 @@ def _rebuild_empty(
     recovery.begin()
     promoted = store_rebuild.rebuild(runtime, plan)
     if promoted:
+        _allow_single_copy_if_alone(runtime, plan.primary, without)
         _finish_recovery(recovery)
     found = consensus_members.read_consensus(runtime)
     result = Line(f"{plan.primary} is the primary", Style.GOOD)
@@ -194,15 +199,31 @@ def _rebuild_new_store(
     console.stop_spinner()
     store = work.new.context.inventory.consensus
     plan = f"all nodes restart on {store}, which starts empty; the one with the most WAL will be the primary"
-    console.log([Line(plan), *_format_power_off_warning(without)])
+    console.log([Line(plan), *_format_single_copy(work.new, without), *_format_power_off_warning(without)])
     if not options.yes:
         _require_confirmation_word()
         work.check()  # a host may have come back meanwhile
     leader = work.run()
+    _allow_single_copy_if_alone(work.new, leader, without)
     found = consensus_members.read_consensus(work.new)
     done = Line(f"{leader} is the primary, and the migration to {store} has finished", Style.GOOD)
     cleanup = Line(f"to remove the old store: {_apply_command(work.new, without)}", Style.HINT)
     console.report({"leader": leader, **found.to_json()}, [*format_members(found), done, cleanup])
+
+
+def _only_remaining_voter(runtime: Runtime, without: Sequence[str]) -> str | None:
+    remaining = [name for name in runtime.context.topology.promotable if name not in without]
+    return remaining[0] if len(remaining) == 1 else None
+
+
+def _format_single_copy(runtime: Runtime, without: Sequence[str]) -> list[Line]:
+    host = _only_remaining_voter(runtime, without)
+    return format_single_copy_warning(runtime.context.inventory, host) if host else []
+
+
+def _allow_single_copy_if_alone(runtime: Runtime, primary: str, without: Sequence[str]) -> None:
+    if _only_remaining_voter(runtime, without):
+        allow_single_copy(runtime, primary)
 
 
 def _finish_recovery(recovery: Recovery) -> None:

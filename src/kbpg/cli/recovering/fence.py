@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
+from kbpg.cli.single_copy import format_single_copy_warning
 from kbpg.cluster.switchover import switchover
 from kbpg.common.errors import KbpgError, UsageError
 from kbpg.credentials.model import NODE_SECRETS, SERVICE_SECRETS
@@ -34,6 +35,8 @@ def fence_primary(options: Options, to: str, *, accept_loss: bool) -> None:
     needs = FENCE_AND_SWITCH_NEEDS if to else FENCE_NEEDS
     with Console.from_options(options) as console:
         plan = _plan(options, console, [host.name for host in inventory.db], accept_loss=accept_loss)
+        if plan.leaves_one_node:
+            console.log(format_single_copy_warning(inventory, plan.replicas[0]))
         _confirm(options, console, plan, to)
         others = [host.name for host in inventory.hosts if host.name != plan.primary]
         with open_session_with_spinner(options, console, "failover", needs, only=others) as session:

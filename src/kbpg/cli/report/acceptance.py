@@ -129,7 +129,9 @@ def build_report(
 def _build_recovery_section(subject: AcceptanceSubject, drills: Mapping[str, DrillMeasurement]) -> Document:
     inventory = subject.context.inventory
     state = subject.snapshot.health.state
-    replicas = None if state.rpo_zero is None else sum(bool(member.sync) for member in state.members)
+    replicas = None
+    if state.rpo_zero is not None and not state.commits_blocked:
+        replicas = sum(bool(member.sync) for member in state.members)
     timers, haproxy = inventory.timers, inventory.haproxy
     return {
         "faults": [

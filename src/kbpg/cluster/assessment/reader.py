@@ -135,7 +135,7 @@ class StateReader:
 
     def _primary_in(self, view: Sequence[Member]) -> str:
         """Return the primary in a node's view of the cluster, under its name in the inventory, or ""."""
-        name = next((member.name for member in view if member.role in LEADER_ROLES), "")
+        name = next((member.name for member in view if member.holds_leader_lock), "")
         return hosts_by_member(self._facts, self._ask.node, self._nodes).get(name, name)
 
     def _describe_why_no_primary(self) -> str:

@@ -16,7 +16,7 @@ from kbpg.cluster.assessment.state import (
 from kbpg.engine.model import CLUSTER
 from kbpg.inventory.document import format_exact_size
 from kbpg.services.consensus_record import RESERVED_LEADER
-from kbpg.services.patroni import SYNCHRONOUS_STATES, ProbeReport
+from kbpg.services.patroni import ProbeReport
 
 
 def find_problems(state: ClusterState) -> Iterable[Problem]:
@@ -239,7 +239,7 @@ def _is_lagging(member: MemberStatus, limit: int, seconds: float) -> bool:
 def _synchronous_problems(state: ClusterState) -> Iterable[Problem]:
     if not state.synchronous or state.rpo_zero is None:
         return
-    if not any(each in SYNCHRONOUS_STATES for each in state.sync_states.values()):
+    if not state.has_synchronous_standby:
         title = "commits are blocked" if state.rpo_zero else "RPO is not 0"
         yield Problem(NO_SYNCHRONOUS_STANDBY, CLUSTER, title, "no synchronous standby is streaming")
     elif not state.rpo_zero:

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from kbpg.common.meter import format_bytes
 from kbpg.services.haproxy import Server
-from kbpg.services.patroni import ProbeReport
+from kbpg.services.patroni import SYNCHRONOUS_STATES, ProbeReport
 from kbpg.services.quorum import Consensus, ConsensusSummary
 
 REPLAYING = "replaying"
@@ -176,13 +176,22 @@ class ClusterState:
         return next((member for member in self.members if member.name == self.leader), None)
 
     @property
+    def has_synchronous_standby(self) -> bool:
+        return any(each in SYNCHRONOUS_STATES for each in self.sync_states.values())
+
+    @property
+    def commits_blocked(self) -> bool:
+        """Return whether commits wait for a standby, and none is streaming."""
+        return bool(self.rpo_zero) and not self.has_synchronous_standby
+
+    @property
     def accepts_writes(self) -> bool:
-        """Return whether there is a primary that is not known to be unresponsive, read-only or stalled."""
+        """Return whether there is a primary that is not known to be unresponsive, read-only, stalled or blocked."""
         leader = self.primary_member
         return (
             leader is not None
             and leader.answers is not False
-            and not (leader.read_only or self.primary_stall)
+            and not (leader.read_only or self.primary_stall or self.commits_blocked)
         )
 
     @property

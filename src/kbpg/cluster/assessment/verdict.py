@@ -91,7 +91,7 @@ class Assessment:
         if leader is None:
             return _describe_primary_problem(state.members, state.problem)
         if not state.is_serving:
-            why = state.primary_stall or _describe_why_not_writable(leader)
+            why = state.primary_stall or _describe_why_not_writable(leader, state)
             return f"{leader.name} is the primary but does not accept writes, {why}"
         streaming = sum(member.state == "streaming" for member in replicas)
         primary = f"{'reported ' if leader.problem else ''}primary {leader.name}"
@@ -116,8 +116,10 @@ def _describe_primary_problem(members: Iterable[MemberStatus], problem: str | No
     return f"{leaders}, {problem}"
 
 
-def _describe_why_not_writable(leader: MemberStatus) -> str:
-    return "PostgreSQL is still read-only" if leader.read_only else "PostgreSQL is not responding"
+def _describe_why_not_writable(leader: MemberStatus, state: ClusterState) -> str:
+    if leader.read_only:
+        return "PostgreSQL is still read-only"
+    return "commits wait for a replica" if state.commits_blocked else "PostgreSQL is not responding"
 
 
 def assess(

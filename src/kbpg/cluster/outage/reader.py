@@ -20,7 +20,6 @@ from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.layout import PATRONI
 from kbpg.services.missing_data import find_missing_data, missing_data_facts
 from kbpg.services.patroni import (
-    LEADER_ROLES,
     ClusterFact,
     ConfigFact,
     NodeFact,
@@ -252,7 +251,7 @@ class OutageReader:
         possible = set[str]().union(*standbys)
         if self._is_paused:  # the key may not have been kept up to date
             unlisted = set(voters.values()).difference(*roles)
-            has_leader = any(role in LEADER_ROLES for view in roles for role in view.values())
+            has_leader = any(each.holds_leader_lock for view in views for each in view)
             possible |= unlisted if has_leader or len(unlisted) > 1 else set()
         quorum = max(0, len(possible) - synchronous_node_count(len(voters)))
         return SyncState(frozenset(possible.intersection(*standbys)), quorum)

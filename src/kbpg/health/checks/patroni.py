@@ -33,7 +33,7 @@ from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import CLONING_STATE, UNCONFIRMED_PAUSE_KEY
 from kbpg.steps.resources.patroni import DynamicConfig
 
-FIXED_PATRONI = "4.1.6"
+FIXED_PATRONI = "5.0.0"
 
 
 def check_patroni_responding(snapshot: Snapshot) -> Iterable[Observation]:
@@ -242,10 +242,10 @@ PATRONI_CHECKS = (
     ),
     Check(
         "patroni-outdated",
-        "this Patroni release has known faults in synchronous replication",
-        Severity.NOTICE,
-        f"before {FIXED_PATRONI}, a node that is promoted for the second time can count a replica as synchronous "
-        "before it has caught up; a failover at that time can lose commits",
+        "this Patroni release can lose acknowledged commits",
+        Severity.WARNING,
+        f"before {FIXED_PATRONI}, Patroni can count a replica as synchronous before it has every commit, and "
+        "promote it in a failover",
         f"set versions.patroni to {FIXED_PATRONI} or newer, then: {{kbpg}} apply-all",
         check_patroni_release,
         explained_by=("container-old", "container-unmanaged"),

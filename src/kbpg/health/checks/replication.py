@@ -35,7 +35,6 @@ from kbpg.inventory.document import format_exact_size
 from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import CLONING_STATE
 from kbpg.services.templates import sql_literal
-from kbpg.steps.resources.patroni import DynamicConfig
 
 # --- Lag, synchronous standbys and slots ---
 
@@ -60,29 +59,6 @@ def check_replay_paused(snapshot: Snapshot) -> Iterable[Observation]:
 
 def drop_slot_sql(slot: str) -> str:
     return f"select pg_drop_replication_slot({sql_literal(slot).strip()})"
-
-
-def check_synchronous_standby(snapshot: Snapshot) -> Iterable[Observation]:
-    leader = snapshot.primary
-    expected = snapshot.inventory.cluster.synchronous
-    node = snapshot.patroni_status(leader) if leader else None
-    problems = snapshot.health.of_kind(rules.NO_SYNCHRONOUS_STANDBY, rules.COMMITS_DO_NOT_WAIT)
-    if leader is None or node is None or not problems:
-        return
-    names, _, _ = snapshot.postgres_settings(leader).get("synchronous_standby_names", ("unknown", "", False))
-    changed = any(True for _ in snapshot.drifted_resources(DynamicConfig))
-    stalls = ", so writes are blocked" if expected == "strict" and snapshot.health.state.rpo_zero else ""
-    yield Observation(
-        CLUSTER,
-        f"no replica confirms the commits of {leader}{stalls}: RPO is not 0",
-        (
-            f"synchronous_standby_names on {leader}: {names or 'empty'}",
-            *(f"{each.name}: {each.state}, {each.sync_state}" for each in node.replicas),
-            problems[0].detail,
-        ),
-        "{kbpg} step 02" if changed else "",
-        about=tuple(name for name in snapshot.context.topology.promotable if name != leader),
-    )
 
 
 def check_unused_slots(snapshot: Snapshot) -> Iterable[Observation]:
@@ -148,15 +124,6 @@ REPLICATION_CHECKS = (
         "the replica receives WAL but does not apply it: queries return stale data, and its disk fills up",
         "select pg_wal_replay_resume()",
         check_replay_paused,
-    ),
-    Check(
-        "synchronous-missing",
-        "no synchronous standby",
-        Severity.CRITICAL,
-        "new commits may be lost with the primary; with cluster.synchronous: strict, they wait for a standby",
-        "{kbpg} status",
-        check_synchronous_standby,
-        explained_by=("raft-rebuild-unfinished",),
     ),
     Check(
         "slot-unused",

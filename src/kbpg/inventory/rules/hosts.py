@@ -35,12 +35,14 @@ def check_db_count(inventory: Inventory) -> Iterator[Violation]:
 
 @rule("db", "cluster.synchronous", "haproxy.read_fallback")
 def check_single_db_host(inventory: Inventory) -> Iterator[Violation]:
-    """Refuse the settings that would wait for a replica forever."""
-    if len(inventory.topology.voters) == 1 < len(inventory.db) and inventory.cluster.synchronous == "strict":
+    """Refuse the settings that need a replica. As the default, strict applies only where there is failover."""
+    cluster = inventory.cluster
+    asks_for_strict = cluster.synchronous == "strict" and "synchronous" in cluster.model_fields_set
+    if len(inventory.topology.voters) == 1 < len(inventory.db) and asks_for_strict:
         yield ("cluster", "synchronous"), "strict needs a replica without replica_only or delay"
     if len(inventory.db) != 1:
         return
-    if inventory.cluster.synchronous == "strict":
+    if asks_for_strict:
         yield (
             ("cluster", "synchronous"),
             "strict needs a replica: with one db host, no commit would ever finish",

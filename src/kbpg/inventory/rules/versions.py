@@ -49,10 +49,10 @@ def check_patroni_version(inventory: Inventory) -> Iterator[Violation]:
     text = inventory.versions.patroni
     if version_tuple(text) < version_tuple(OLDEST_PATRONI):
         yield ("versions", "patroni"), f"expected {OLDEST_PATRONI} or newer, got {text}"
-    elif version_tuple(text)[0] > 4:
+    elif version_tuple(text)[0] > 5:
         yield (
             ("versions", "patroni"),
-            f"expected 3.3 or 4.x, got {text}: newer versions are not supported and may lack Raft",
+            f"expected 3.3, 4.x or 5.x, got {text}: newer versions are not supported and may lack Raft",
         )
 
 

@@ -1,7 +1,7 @@
 """Keep a step of the system clock from causing a failover.
 
-Patroni measures intervals with the system clock. After a step back it sleeps that much longer, and the watchdog
-fences it. leases.py does the same for Raft's keys.
+Before 5.0, Patroni measures intervals with the system clock. After a step back it sleeps that much longer,
+and the watchdog fences it. leases.py does the same for Raft's keys.
 """
 
 from __future__ import annotations
@@ -22,6 +22,10 @@ class SteadyTime:
 
     def time(self) -> float:
         return self._boot + seconds_since_boot()
+
+    def monotonic(self) -> float:
+        """etcd-failsafe.patch compares this with Patroni's own readings, in every release."""
+        return self.time()
 
     def __getattr__(self, name: str) -> object:
         return getattr(time, name)

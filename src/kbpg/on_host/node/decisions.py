@@ -67,6 +67,12 @@ def hosts_to_wait_for(
     return [host for host, other in others.items() if other.refused]
 
 
+def is_sync_quorum(names: Sequence[str], *, members: Sequence[str], quorum: int) -> bool:
+    """Any `quorum` + 1 members of Patroni's /sync key together have every commit. Patroni ignores their case."""
+    present = {name.lower() for name in names}
+    return sum(member.lower() in present for member in members) > quorum
+
+
 def why_not_promote_at_site(
     *, is_fenced: bool, is_paired: bool, peer_was_checked: bool, peer_may_write: bool
 ) -> str | None:

@@ -1,8 +1,12 @@
-"""Prefer a current replica to one with a replay backlog (docs/adr/0035-stall-detection.md).
+"""Elect only a node that has every commit, and prefer a current replica to one with a replay backlog.
+
+Patroni lets the former primary win alone. But a replica that is promoted acknowledges commits before it rewrites the
+/sync key, so here the former primary needs as many responses as any other node (docs/adr/0047-promotion-rule.md).
 
 Patroni compares only the WAL that the nodes have received, but the winner must replay it before it accepts writes.
 So a node with a backlog leaves the lock to one that has replayed more. If that one has received less, it first
 streams the rest from the node with the backlog. No node takes the lock unless Patroni's own rules allow it.
+See docs/adr/0035-stall-detection.md.
 """
 
 from __future__ import annotations
@@ -12,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable
 
+from kbpg.on_host.node import decisions
 from kbpg.on_host.node.adapter.node import Node
 from kbpg.on_host.node.adapter.rivals import Rival
 from kbpg.on_host.node.staleness import replayable
@@ -25,6 +30,12 @@ select (coalesce(pg_last_wal_receive_lsn(), '0/0') - '0/0')::bigint,
 """
 
 logger = logging.getLogger("kbpg")
+
+
+def read_positions(node: Node) -> tuple[int, int]:
+    """Return the LSNs that this replica has received and replayed."""
+    received, replayed = node.postgres.query(POSITIONS_QUERY)[0]
+    return received, replayed
 
 
 class Election:
@@ -45,16 +56,30 @@ class Election:
         """Patroni queries no rivals if this node is the primary, or the named candidate of a failover."""
         self._deadline = self._deadline or time.monotonic() + PREFERENCE_TIMEOUT
         self.rivals = []
-        agreed = patroni_agrees()
+        agreed = patroni_agrees() and self._enough_members_responded()
         if not self.rivals or self._node.in_standby_cluster or time.monotonic() > self._deadline:
             return agreed
         # Read after the rivals' positions, so that two nodes that replay side by side do not both yield
-        received, replayed = self._node.postgres.query(POSITIONS_QUERY)[0]
+        received, replayed = read_positions(self._node)
         if replayed < replayable(received):
             return agreed and not self._yield_to_rival(replayed)
         if not agreed:
             self._choose_wal_source(max(received, replayed), replayed)
         return agreed
+
+    def _enough_members_responded(self) -> bool:
+        """While a request is in the store, no node has been promoted since it was made."""
+        node = self._node
+        sync = node.store.final_sync_state
+        if not (sync and sync["quorum"] and node.in_synchronous_mode):
+            return True
+        if node.store.is_failover_due or node.postgres.is_primary():
+            return True
+        responded = [node.name, *(each.name for each in self.rivals)]
+        if decisions.is_sync_quorum(responded, members=sync["members"], quorum=sync["quorum"]):
+            return True
+        logger.info("waiting for a synchronous standby, which may have been promoted")
+        return False
 
     def _yield_to_rival(self, replayed: int) -> bool:
         """Return whether there is one to yield to."""

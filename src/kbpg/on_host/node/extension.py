@@ -9,7 +9,9 @@ from functools import partial
 from kbpg.on_host.node import first_primary, startup, verify_periodically
 from kbpg.on_host.node.adapter.node import STANDBY_LEADER, WRITABLE_ROLES, Node
 from kbpg.on_host.node.election import Election
+from kbpg.on_host.node.failover_request import FailoverRequests
 from kbpg.on_host.node.monitor import Monitor
+from kbpg.on_host.node.single_copy import StrictModeSuspension
 from kbpg.on_host.node.site import LocalSite
 from kbpg.on_host.node.table_statistics import TableStatistics
 from kbpg.on_host.node.timeline import TimelineCheck
@@ -23,6 +25,8 @@ class Extension:
         self.monitor = monitor
         self.timelines = TimelineCheck(node)
         self.election = Election(node)
+        self.requests = FailoverRequests(node)
+        self.suspension = StrictModeSuspension(node)
         self.site = LocalSite(node)
 
     def start(self) -> None:
@@ -39,11 +43,13 @@ class Extension:
             return f"fenced: {reason}"
         self.timelines.observe_cluster(is_streaming=self.monitor.wal.sample.last_message is not None)
         self.election.begin_cycle()
+        self.requests.begin_cycle()
         startup.remove_markers()
         was_chosen = first_primary.is_chosen(self.node)
         message = patroni_cycle()
         if was_chosen:
             first_primary.remove_used_choice(self.node)
+        self.suspension.end_if_due()
         return message
 
     def publish_status(self, patroni_publishes: Callable[[], bool]) -> bool:
@@ -62,7 +68,9 @@ class Extension:
         if self.monitor.yields_election():
             return False
         wins_election = partial(self.election.may_take_lock, patroni_agrees)
-        return self.timelines.may_take_lock(lambda: first_primary.may_take_lock(self.node, wins_election))
+        is_up_to_date = partial(first_primary.may_take_lock, self.node, wins_election)
+        has_latest_timeline = partial(self.timelines.may_take_lock, is_up_to_date)
+        return self.requests.may_take_lock(has_latest_timeline)
 
     def promote(self, patroni_promotes: Callable[[], str]) -> str:
         """Patroni calls this in every cycle in which the node has the leader lock, also once it is the primary."""

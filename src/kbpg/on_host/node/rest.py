@@ -22,6 +22,11 @@ IDLE_TIMEOUT = 5.0
 """Seconds until an unused connection is closed. Each one holds a thread, for which Patroni waits when it exits."""
 CONNECTION_LIFETIME = 60.0
 """Seconds until HAProxy must connect again, and so sees a new certificate or TLS mode."""
+AWAITS_WAL_QUERY = """
+select pid from pg_stat_get_activity(null)
+ where backend_type = 'startup' and wait_event in ('RecoveryRetrieveRetryInterval', 'RecoveryWalStream')
+   and pg_last_wal_replay_lsn() - '0/0' = %s
+"""
 
 
 @dataclass(frozen=True)
@@ -63,6 +68,21 @@ def sampled_status(node: Node, sample: Sample) -> Document | None:
     return None
 
 
+def is_wal_end_known(node: Node, status: Document) -> bool:
+    """After a restart, a replica reports only the WAL that it has replayed, although its disk may have more.
+
+    It starts to stream, or waits for WAL, only when it has replayed all of that.
+    """
+    positions = status.get("xlog", {})
+    replayed = positions.get("replayed_location")
+    if not replayed or positions.get("received_location"):
+        return True
+    try:
+        return bool(node.postgres.query_from_thread(AWAITS_WAL_QUERY, replayed))
+    except Exception:  # noqa: BLE001 (PostgreSQL has just stopped, or does not respond)
+        return False
+
+
 class Connection:
     """One client's connection, from its first request on."""
 
@@ -89,6 +109,8 @@ class Connection:
                 status["state"] = "stale"
         report = monitor.report() | {"later_timeline": extension.timelines.later_timeline}
         report["sync"] = extension.node.store.final_sync_state
+        if not request.is_health_check:
+            report["wal_end_known"] = is_wal_end_known(extension.node, status)
         self._last_status = status | {"kbpg": report}
         return self._last_status
 

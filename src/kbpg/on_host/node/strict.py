@@ -1,8 +1,8 @@
 """Let only nodes that can be promoted confirm a commit with `synchronous: strict`.
 
-Without a synchronous standby, Patroni sets `synchronous_standby_names` to `*`. That matches any WAL receiver, such as
-a delayed replica, the other site or pg_receivewal. So PostgreSQL is given a name that matches none, and Patroni
-still sees `*`.
+Without a synchronous standby, Patroni before 5.0 sets `synchronous_standby_names` to `*`. That matches any WAL
+receiver, such as a delayed replica, the other site or pg_receivewal. So PostgreSQL is given a name that matches none,
+and Patroni still sees `*`.
 """
 
 from __future__ import annotations

@@ -36,6 +36,9 @@ from kbpg.services.layout import PATRONI, host_paths
 from kbpg.services.machine import DiskSizeFact, Hardware, HardwareFact, minimum_hardware, smallest_disk_size
 from kbpg.services.patroni import (
     HOT_STANDBY_LIMITS,
+    STRICT_KEY,
+    STRICT_SUSPENDED,
+    SUSPENDED_KEY,
     UNCONFIRMED_PAUSE_KEY,
     ConfigFact,
     NodeFact,
@@ -267,7 +270,25 @@ def desired_configuration(
     desired = patroni.build_dynamic_config(inventory, parameters)
     if present and _must_defer_timer_change(context, present):
         desired |= {name: present[name] for name in TIMERS if name in present}
+    if _is_strict_suspended(context, facts, present):
+        desired |= STRICT_SUSPENDED
     return desired
+
+
+def _is_strict_suspended(context: Context, facts: Facts, present: Mapping[str, Any] | None) -> bool:
+    """Turning strict mode on without a standby would stop writes, so that is left to the primary."""
+    inventory = context.inventory
+    if inventory.cluster.synchronous != "strict":
+        return False
+    if not inventory.has_failover:
+        return True
+    if not present or present.get(STRICT_KEY):
+        return False
+    if present.get(SUSPENDED_KEY):
+        return True
+    node = NodeFact(inventory.ports.patroni)
+    primary = facts.get(node, primary_from_facts(facts, node, context.db_names))
+    return not (primary.has_synchronous_standby or primary.is_standby_leader)
 
 
 def _resized_temp_file_limit(context: Context, facts: Facts, disk: int | None) -> str | None:
@@ -352,6 +373,9 @@ def build_config_patch(have: Mapping[str, Any], want: Mapping[str, Any]) -> dict
 
 UNMANAGED_KEYS = frozenset({"pause", "slots", "ignore_slots", "standby_cluster", SITE_KEY})
 """Keys of the dynamic configuration that the inventory does not determine, except for the entries of its slots."""
+STRICT_EFFECT = (
+    "strict mode: with no replica left, commits wait (cluster.synchronous: quorum lets them finish)"
+)
 
 
 class DynamicConfig(Resource):
@@ -426,7 +450,12 @@ class DynamicConfig(Resource):
         ]
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        return [*change.diff_lines(), *self._describe_unapplied_parameters(facts)]
+        is_strict = self._context.inventory.cluster.synchronous == "strict"
+        turns_strict = (
+            is_strict and self._context.inventory.has_failover and STRICT_KEY in change.changed_keys()
+        )
+        effects = [STRICT_EFFECT] if turns_strict else []
+        return [*change.diff_lines(), *effects, *self._describe_unapplied_parameters(facts)]
 
     def _complete_config(self, facts: Facts) -> Mapping[str, Any]:
         return facts.get(self._config, self._config_host(facts))

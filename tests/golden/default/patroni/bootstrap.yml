@@ -11,7 +11,7 @@ bootstrap:
     check_timeline: true
     failsafe_mode: true
     synchronous_mode: quorum
-    synchronous_mode_strict: false
+    synchronous_mode_strict: true
     synchronous_node_count: 1
     member_slots_ttl: 86400
     postgresql:

@@ -15,7 +15,7 @@ RUN apt-get update \
 RUN export PIP_CERT=/etc/ssl/certs/ca-certificates.crt PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore \
  && pip install setuptools==84.2.1 && source=--no-build-isolation \
  && pip install $source --no-compile \
-      patroni==4.1.6 \
+      patroni==5.0.0 \
       pysyncobj==0.3.17 \
       cryptography==50.0.2 cffi==2.1.1 pycparser==3.12 \
       psycopg==3.3.9 psycopg-binary==3.3.9 typing_extensions==4.16.0 \

@@ -27,6 +27,7 @@ from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
 from kbpg.cli.output import format_count
 from kbpg.cli.session import read_context
 from kbpg.cli.session_setup import open_command
+from kbpg.cli.single_copy import format_single_copy_warning
 from kbpg.common.errors import ConnectionLost, KbpgError, Refused, UsageError
 from kbpg.common.text import escape_unprintable
 from kbpg.credentials.model import all_secrets
@@ -187,6 +188,7 @@ def undo_restore(ctx: typer.Context) -> None:
     options: Options = ctx.obj
     with open_command(options, "restore", RESTORE_NEEDS) as (console, _, runtime):
         _prepare_live_cluster(runtime, cuts_over=True)
+        console.log(format_single_copy_warning(runtime.context.inventory, "one host"))
         require_confirmation(options, console, "return to the data that the last restore replaced?")
         done = restore.cut_over(runtime, restore_undo.prepare_undo(runtime))
         _report_cutover(console, done, "the last restore is undone", {})
@@ -340,6 +342,7 @@ def _restore_to_target(
             return
         for name in runtime.context.topology.delayed:
             console.log([Line(f"the delayed replica {name} will be cloned again", Style.WARNING)])
+        console.log(format_single_copy_warning(runtime.context.inventory, copy.change.to))
         require_confirmation(
             options, console, "cut over to this copy? later writes are kept for an undo, but not served"
         )

@@ -46,6 +46,7 @@ from kbpg.cluster.replica_drain import report_replica_sessions
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import request_restart
 from kbpg.cluster.shutdown import checkpoint
+from kbpg.cluster.single_copy import allow_single_copy
 from kbpg.cluster.switchover import (
     resume_when_writable,
     wake_patroni_while_paused,
@@ -88,6 +89,8 @@ def cut_over(runtime: Runtime, change: Cutover) -> CutoverResult:
             if change.leaving:
                 progress.begin(RestorePhase.PAUSE_CLIENTS)
                 checkpoint(runtime, change.leaving)
+            allow_single_copy(runtime, change.to)
+            if change.leaving:
                 _switch_clients_to_copy(runtime, change, done)
             _require_copy_has_leader_lock(runtime, change, done)
         except BaseException as error:
@@ -221,11 +224,7 @@ def _switch_clients_to_copy(runtime: Runtime, change: Cutover, done: CutoverResu
         # One releases the lock and the other takes it. The new primary's Patroni allows commits without replicas only
         # in its next HA cycle, after `loop_wait`
         wake_patroni_while_paused(runtime, {change.leaving, change.to}, clients, ends, pause=0.1)
-        # With `strict` it never does, and no replica can follow before Patroni is resumed
-        strict = runtime.context.inventory.cluster.synchronous == "strict"
-        late = resume_when_writable(runtime, change.to, clients, ends, done.waited, synchronous=not strict)
-    if strict:
-        runtime.report("cluster.synchronous is strict: commits wait until the first replica has been rewound")
+        late = resume_when_writable(runtime, change.to, clients, ends, done.waited)
     done.problems |= late | clients.problems
 
 

@@ -39,7 +39,7 @@ from kbpg.operations import patroni_pause
 from kbpg.services.checkpointer import restart_patroni_container
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import host_paths
-from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact, read_node
+from kbpg.services.patroni import ClusterFact, NodeFact, read_node
 
 HEARTBEAT_TIMEOUT = 5
 """Seconds without a heartbeat from kbpg before the guard acts."""
@@ -206,4 +206,4 @@ def _old_primary_serves_paused(runtime: Runtime, change: Cutover) -> bool:
     members = facts.get_or_none(cluster) or ()
     if not (status and status.paused and status.is_primary and status.timeline == change.timeline):
         return False
-    return any(each.name == status.name and each.role in LEADER_ROLES for each in members)
+    return any(each.name == status.name and each.holds_leader_lock for each in members)

@@ -29,6 +29,7 @@ from kbpg.cluster.outage.reader import read_outage
 from kbpg.cluster.outage.verdict import describe_nodes
 from kbpg.cluster.session_rule import await_or_cut_transactions
 from kbpg.cluster.shutdown import checkpoint
+from kbpg.cluster.single_copy import allow_single_copy
 from kbpg.cluster.switchover import (
     resume_when_writable,
     wake_patroni_while_paused,
@@ -212,7 +213,7 @@ def _promote_most_advanced(old: Runtime) -> None:
         decision = authorize(outage, Promote(name), given_up)
         if isinstance(decision, Permit):
             if is_alone:
-                nodes.allow_single_node(old, name)
+                allow_single_copy(old, name)
             with suppress(HostError):  # it may have been promoted meanwhile
                 request_promotion(old, decision)
             return

@@ -10,7 +10,7 @@ from kbpg.capabilities.migration.services import agent
 from kbpg.capabilities.migration.services.state import UpgradePhase
 from kbpg.cluster.consensus_members import read_consensus_and_disks
 from kbpg.cluster.outage.permit import permit_for_new_cluster
-from kbpg.cluster.patroni_change import patch_dynamic_config, require_quorum
+from kbpg.cluster.patroni_change import require_quorum
 from kbpg.cluster.replica_drain import draining_replica
 from kbpg.common.errors import HostError, Refused
 from kbpg.common.local import load_host_script
@@ -32,7 +32,7 @@ from kbpg.services.layout import (
 from kbpg.services.machine import read_system_info
 from kbpg.services.missing_data import require_volumes_mounted
 from kbpg.services.node_package import NODE_ZIP, node_zip
-from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY
+from kbpg.services.patroni import STRICT_KEY, STRICT_SUSPENDED, UNCONFIRMED_PAUSE_KEY
 from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.steps.images import patroni_image
 from kbpg.steps.node import patroni_container_spec, render_patroni_config
@@ -95,7 +95,7 @@ def new_dynamic_config(config: Mapping[str, Any]) -> dict[str, Any]:
     kept = {
         key: value for key, value in config.items() if key not in {*UNMANAGED_KEYS, UNCONFIRMED_PAUSE_KEY}
     }
-    return {**kept, "synchronous_mode_strict": False}
+    return kept | STRICT_SUSPENDED if kept.get(STRICT_KEY) else kept
 
 
 def prepare_conversion(
@@ -213,12 +213,6 @@ def claim_host(runtime: Runtime, name: str) -> None:
     """Record that the host's data belongs to this cluster; step 02 adds the system identifier."""
     path = ownership_record_path(runtime.context.inventory.cluster.base_dir)
     runtime.hosts[name].write(path, claim_record(runtime.context), owner="0:0", mode=0o600)
-
-
-def allow_single_node(runtime: Runtime, name: str) -> None:
-    """Turn strict synchronous replication off before a cluster loses its last replica; step 02 turns it on again."""
-    if runtime.context.sibling and runtime.context.declared.cluster.synchronous == "strict":
-        patch_dynamic_config(runtime, name, {"synchronous_mode_strict": False})
 
 
 def require_quorum_without(runtime: Runtime, name: str) -> None:

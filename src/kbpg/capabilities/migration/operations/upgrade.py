@@ -39,6 +39,7 @@ from kbpg.cluster.clone_size import read_data_size
 from kbpg.cluster.replica_drain import draining_replica
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.session_rule import await_or_cut_transactions, require_short_transactions
+from kbpg.cluster.single_copy import allow_single_copy
 from kbpg.cluster.switchover import is_standby_leader
 from kbpg.common.errors import HostError, KbpgError, LongTransactions, NotConverged, Refused, UsageError
 from kbpg.common.meter import Meter, StallTimer
@@ -192,7 +193,7 @@ def _add_hosts_to_new_cluster(sides: Sides, *, leave: int) -> None:
         voters = old.context.topology.voters
         kept = voters[-1] if state.in_place else await_primary(old)
         if len(voters) == 2:
-            nodes.allow_single_node(old, kept)
+            allow_single_copy(old, kept)
         nodes.move_host(sides, next(name for name in voters if name != kept), state.new.major)
 
 

@@ -310,10 +310,6 @@ def side_context(context: Context, upgrade: Upgrade, major: int) -> Context:
             hint=f"list {', '.join(sorted(begun))} again, until kbpg upgrade finish or kbpg upgrade undo",
         )
     inventory = side_inventory(context, side)
-    is_alone = len(side.voters(inventory)) == 1
-    if is_alone and inventory.cluster.synchronous == "strict":  # it could never commit
-        cluster = inventory.cluster.model_copy(update={"synchronous": "quorum"})
-        inventory = inventory.model_copy(update={"cluster": cluster})
     sibling = SiblingCluster(frozenset(names - set(side.hosts)), other.major, upgrade.serving == other.major)
     return replace(context.with_effective_inventory(inventory), sibling=sibling)
 

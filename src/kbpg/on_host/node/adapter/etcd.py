@@ -29,6 +29,7 @@ from patroni.utils import Retry
 from urllib3.response import HTTPResponse
 
 from kbpg.on_host.node.adapter.patching import HookSet
+from kbpg.on_host.node.adapter.release import IS_BEFORE_5
 
 HOOKS = HookSet()
 
@@ -97,15 +98,17 @@ def try_members(
     return original(retry, machines_cache, send_and_check, method, path, fields, **kwargs)
 
 
-@HOOKS.replaces(Etcd3, Etcd3._do_refresh_lease)
-def refresh_lease(
-    store: Etcd3,
-    original: Callable[[bool, Retry | None], bool],
-    force: bool = False,
-    retry: Retry | None = None,
-) -> bool:
-    """Older releases do not log in again if a keepalive is rejected."""
-    return bool(store._client.handle_auth_errors(lambda _, retry: original(force, retry), retry=retry))
+if IS_BEFORE_5:
+
+    @HOOKS.replaces(Etcd3, Etcd3._do_refresh_lease)
+    def refresh_lease(
+        store: Etcd3,
+        original: Callable[[bool, Retry | None], bool],
+        force: bool = False,
+        retry: Retry | None = None,
+    ) -> bool:
+        """Older releases do not log in again if a keepalive is rejected."""
+        return bool(store._client.handle_auth_errors(lambda _, retry: original(force, retry), retry=retry))
 
 
 @HOOKS.replaces(Etcd3, Etcd3._run_and_handle_exceptions)

@@ -17,7 +17,7 @@ from kbpg.on_host.node.adapter.features import Features
 from kbpg.on_host.node.adapter.node import Document, Node
 from kbpg.on_host.node.adapter.patching import HookSet
 from kbpg.on_host.node.adapter.rewind import space_shortage
-from kbpg.on_host.node.adapter.rivals import find_rivals
+from kbpg.on_host.node.adapter.rivals import find_rivals, without_unsure_positions
 from kbpg.on_host.node.adapter.settings import Settings
 from kbpg.on_host.node.extension import Extension
 from kbpg.on_host.node.log_marker import LogMarker
@@ -87,11 +87,18 @@ def is_healthiest_node(_: Ha, original: Callable[[], bool]) -> bool:
     return process.extension.may_take_lock(original)
 
 
+@HOOKS.replaces(Ha, Ha.process_manual_failover_from_leader)
+def step_down(_: Ha, original: Callable[[], str | None]) -> str | None:
+    return process.extension.requests.step_down(original)
+
+
 @HOOKS.replaces(Ha, Ha.fetch_nodes_statuses)
 def fetch_nodes_statuses(
-    _: Ha, original: Callable[[list[Member]], list[_MemberStatus]], members: list[Member]
+    ha: Ha, original: Callable[[list[Member]], list[_MemberStatus]], members: list[Member]
 ) -> list[_MemberStatus]:
     statuses = original(members)
+    if ha.sync_mode_is_active():
+        statuses = without_unsure_positions(statuses)
     process.extension.election.rivals = find_rivals(statuses)
     return statuses
 
@@ -188,6 +195,15 @@ def process_request(
     original(request, client_address)
 
 
+_patroni_post_failover = RestApiHandler.do_POST_failover
+
+
+def _post_failover(handler: RestApiHandler, action: str = "failover") -> None:
+    """Patroni also handles POST /switchover with this method."""
+    with process.extension.requests.serving(handler.connection):
+        _patroni_post_failover(handler, action)
+
+
 def _post_fence(handler: RestApiHandler) -> None:
     if process.extension.monitor.fence.request_and_wait("kbpg failover fence"):
         handler.write_response(200, "fenced")
@@ -206,6 +222,7 @@ def _get_site(handler: RestApiHandler) -> None:
 
 
 ENDPOINTS = {
+    "do_POST_failover": check_access(_post_failover),
     "do_POST_fence": check_access(_post_fence),
     "do_GET_timeline": _get_timeline,
     "do_GET_site": _get_site,

@@ -22,6 +22,7 @@ from kbpg.on_host.node.adapter import (
 )
 from kbpg.on_host.node.adapter.features import Feature, Features
 from kbpg.on_host.node.adapter.patching import Hook
+from kbpg.on_host.node.adapter.release import IS_BEFORE_5
 from kbpg.on_host.node.adapter.settings import Settings
 from kbpg.on_host.node.clock import SteadyTime
 
@@ -66,7 +67,7 @@ def install_hooks(settings: Settings, *, replica_only: bool) -> None:
         [
             Feature("raft", lambda each: each.uses_raft, _install_raft_hooks),
             Feature("site", lambda each: each.other_site is not None, site.HOOKS.install),
-            Feature("strict", lambda each: each.is_strict, strict.HOOKS.install),
+            Feature("strict", lambda each: IS_BEFORE_5 and each.is_strict, strict.HOOKS.install),
             Feature("logical-slots", lambda each: each.allows_logical_slots, slots.HOOKS.install),
             Feature("replica-only", lambda _: replica_only, replica.HOOKS.install),
         ]
@@ -79,7 +80,8 @@ def install_hooks(settings: Settings, *, replica_only: bool) -> None:
 
 
 def run(command: list[str], *, replica_only: bool) -> None:
-    _use_steady_clock()
+    if IS_BEFORE_5:
+        _use_steady_clock()
     sessions.install()
     install_hooks(Settings.read(command[-1]), replica_only=replica_only)
     sys.argv = command

@@ -219,6 +219,17 @@ class Store:
         failover = self._ha.cluster.failover
         return bool(failover and failover.leader)
 
+    @property
+    def is_failover_due(self) -> bool:
+        """Whether a switchover or failover is requested for now, and not scheduled with patronictl."""
+        failover = self._ha.cluster.failover
+        return bool(failover and not failover.scheduled_at)
+
+    def delete_failover_request(self) -> None:
+        """This has no effect if the request has been replaced since it was read."""
+        if failover := self._ha.cluster.failover:
+            self._ha.dcs.set_failover_value("{}", failover.version)
+
     # --- The members ---
 
     def has_member(self, name: str) -> bool:
@@ -239,6 +250,12 @@ class Store:
     @property
     def has_sync_state(self) -> bool:
         return not self._ha.cluster.sync.is_empty
+
+    @property
+    def lists_own_standby(self) -> bool:
+        """Whether the /sync key names this node as the primary, and a standby of it."""
+        sync = self._ha.cluster.sync
+        return sync.leader_matches(self._ha.state_handler.name) and bool(sync.sync_standby)
 
     @property
     def final_sync_state(self) -> Document | None:
@@ -382,6 +399,13 @@ class Node:
 
     def is_failover_possible(self) -> bool:
         return self._ha.is_failover_possible()
+
+    def wins_wal_comparison(self) -> bool:
+        """Apply the rule of an ordinary election: no replica is ahead, and enough members of /sync have responded."""
+        cluster = self._ha.cluster
+        if self._ha.sync_mode_is_active() and not cluster.sync.matches(self.name, True):
+            return False
+        return self._ha._is_healthiest_node(cluster.members, check_replication_lag=False)
 
     def fetch_monitor_reports(self) -> dict[str, Document]:
         """Return them by member. A report is empty if its node has not responded."""

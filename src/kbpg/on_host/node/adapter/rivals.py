@@ -21,6 +21,14 @@ class Rival:
     is_fit: bool
 
 
+def without_unsure_positions(statuses: Iterable[_MemberStatus]) -> list[_MemberStatus]:
+    """A replica that may have more WAL than it reports must not confirm that a candidate has every commit."""
+    return [
+        each if each.data.get("kbpg", {}).get("wal_end_known", True) else each.unknown(each.member)
+        for each in statuses
+    ]
+
+
 def find_rivals(statuses: Iterable[_MemberStatus]) -> list[Rival]:
     """Return the replicas that have responded, and may be promoted."""
     return [

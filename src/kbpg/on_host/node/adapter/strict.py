@@ -1,4 +1,4 @@
-"""The hooks for `synchronous: strict`."""
+"""The hooks for `synchronous: strict` before Patroni 5."""
 
 from __future__ import annotations
 

@@ -111,6 +111,7 @@ watchdog:
 # For kbpg's code in node.zip.
 kbpg:
   disk_reserve: 536870912
+  strict: true
 
 tags:
   # kbpg keeps a host from joining unless the primary lists it here.
