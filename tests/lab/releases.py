@@ -1,4 +1,4 @@
-"""Run an earlier release of kbpg as its users did: on the distribution's Python, with its own locked dependencies."""
+"""Run an earlier release of kbpg as its users did: with its own locked dependencies."""
 
 import subprocess
 import sys
@@ -10,13 +10,18 @@ from kbpg.drills.lab.images import PYTHON
 from kbpg.drills.lab.standin import local_name
 
 FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4 = "76ffc42", "1d8b9d5", "60160ab", "98a6183b"
-FORMAT_5, FORMAT_6, FORMAT_7 = "bced4ff0", "869668cc", "6cb6b6a0"
+FORMAT_5, FORMAT_6, FORMAT_7, FORMAT_8 = "bced4ff0", "869668cc", "6cb6b6a0", "209f59be"
 """The release that each format is tested with."""
-INTERPRETER = "/usr/bin/python3"
+
+
+def interpreter_for(source):
+    """Releases before 0.8.0 ran on the distribution's Python."""
+    needs_ours = 'requires-python = ">=3.15"' in (source / "pyproject.toml").read_text()
+    return sys.executable if needs_ours else "/usr/bin/python3"
 
 
 def running_with(source, cluster, *words):
-    argv = [INTERPRETER, "-m", "kbpg", "-i", cluster.inventory, *words]
+    argv = [interpreter_for(source), "-m", "kbpg", "-i", cluster.inventory, *words]
     environment = {**ENVIRONMENT, "PYTHONPATH": f"{source}/src:{source}/packages"}
     return killed_on_exit(subprocess.Popen(argv, env=environment, cwd=source))
 
@@ -24,7 +29,16 @@ def running_with(source, cluster, *words):
 def extract_release(commit, source):
     archive = subprocess.check_output(["git", "-C", Path(__file__).parents[2], "archive", commit])
     subprocess.run(["tar", "-x", "-C", source], input=archive, check=True)
-    install = [sys.executable, "-m", "pip", "--python", INTERPRETER, "install", "--quiet", "--no-compile"]
+    install = [
+        sys.executable,
+        "-m",
+        "pip",
+        "--python",
+        interpreter_for(source),
+        "install",
+        "--quiet",
+        "--no-compile",
+    ]
     subprocess.run([*install, "--target=packages", "--requirement=requirements.lock"], cwd=source, check=True)
 
 

@@ -193,6 +193,42 @@ def test_sufficient_max_connections_is_unchanged() -> None:
         assert tuple(line for line in compared.lines if line.startswith(name)) == found
 
 
+def compare_strict_mode(present, primary, cluster=CONTEXT):
+    found = answers(right() | present)
+    found["db-2"][NODE.key] = NODE.parse(200, {"state": "running", "role": "primary", **primary})
+    return compare(Placed(CLUSTER, DynamicConfig(cluster)), knowing(found, CLUSTER)).lines
+
+
+STANDBY = {"replication": [{"application_name": "db-1", "state": "streaming", "sync_state": "quorum"}]}
+
+
+def test_plan_announces_strict_mode_and_a_new_release():
+    lines = compare_strict_mode({patroni.STRICT_KEY: False}, {**STANDBY, "patroni": {"version": "4.1.6"}})
+    assert [line.partition(":")[0] for line in lines] == [
+        "synchronous_mode_strict",
+        "strict mode",
+        "Patroni 4.1.6 → 5.0.0, with the new image",
+    ]
+
+
+def test_without_a_standby_strict_mode_is_left_to_the_primary():
+    (line,) = compare_strict_mode({patroni.STRICT_KEY: False}, {})
+    assert line.startswith(patroni.SUSPENDED_KEY)
+
+
+@pytest.mark.parametrize("primary", [{}, STANDBY])
+@pytest.mark.parametrize("present", [{}, patroni.STRICT_SUSPENDED])
+def test_apply_neither_begins_nor_ends_a_suspension_of_strict_mode(present, primary):
+    assert not compare_strict_mode(present, primary)
+
+
+def test_quorum_mode_removes_the_suspension_so_that_strict_mode_does_not_return():
+    section = CONTEXT.inventory.cluster.model_copy(update={"synchronous": "quorum"})
+    quorum = replace(CONTEXT, inventory=CONTEXT.inventory.model_copy(update={"cluster": section}))
+    (line,) = compare_strict_mode(patroni.STRICT_SUSPENDED, STANDBY, quorum)
+    assert line.startswith(patroni.SUSPENDED_KEY)
+
+
 # --- a host that --host leaves out ----------------------------------------------------------------------
 
 LIMITED = CONTEXT.limited_to({"db-2", "db-3"})

@@ -437,7 +437,14 @@ class DynamicConfig(Resource):
         ):
             later = "Patroni's timers are left unchanged until a run without --host"
             missed.append(f"{later}: they need a patched image on every node")
-        return [*missed, *self._describe_unapplied_parameters(facts)]
+        return [*missed, *self._describe_new_release(facts), *self._describe_unapplied_parameters(facts)]
+
+    def _describe_new_release(self, facts: Facts) -> list[str]:
+        """The difference of the images shows only their hashes."""
+        desired = self._context.inventory.versions.patroni
+        nodes = (facts.get_or_none(self._node, name) for name in self._context.db_names)
+        others = sorted({node.version for node in nodes if node} - {desired, "unknown"})
+        return [f"Patroni {', '.join(others)} → {desired}, with the new image"] if others else []
 
     def _describe_unapplied_parameters(self, facts: Facts) -> list[str]:
         """Return which of the inventory's parameters are adjusted or ignored, and why."""
@@ -455,7 +462,8 @@ class DynamicConfig(Resource):
             is_strict and self._context.inventory.has_failover and STRICT_KEY in change.changed_keys()
         )
         effects = [STRICT_EFFECT] if turns_strict else []
-        return [*change.diff_lines(), *effects, *self._describe_unapplied_parameters(facts)]
+        notes = [*self._describe_new_release(facts), *self._describe_unapplied_parameters(facts)]
+        return [*change.diff_lines(), *effects, *notes]
 
     def _complete_config(self, facts: Facts) -> Mapping[str, Any]:
         return facts.get(self._config, self._config_host(facts))
