@@ -36,7 +36,7 @@ from kbpg.services import patroni as patroni_service
 from kbpg.services import postgres
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SMALLEST_TTL
 from kbpg.services.machine import DiskSizeFact, Hardware, HardwareFact, minimum_hardware
-from kbpg.services.patroni import ConfigFact, NodeFact
+from kbpg.services.patroni import STRICT_KEY, STRICT_SUSPENDED, SUSPENDED_KEY, ConfigFact, NodeFact
 from kbpg.services.raft import RaftFact
 from kbpg.services.templates import render, templates_directory
 from kbpg.steps.resources.patroni import (
@@ -203,7 +203,7 @@ STANDBY = {"replication": [{"application_name": "db-1", "state": "streaming", "s
 
 
 def test_plan_announces_strict_mode_and_a_new_release():
-    lines = compare_strict_mode({patroni.STRICT_KEY: False}, {**STANDBY, "patroni": {"version": "4.1.6"}})
+    lines = compare_strict_mode({STRICT_KEY: False}, {**STANDBY, "patroni": {"version": "4.1.6"}})
     assert [line.partition(":")[0] for line in lines] == [
         "synchronous_mode_strict",
         "strict mode",
@@ -212,12 +212,12 @@ def test_plan_announces_strict_mode_and_a_new_release():
 
 
 def test_without_a_standby_strict_mode_is_left_to_the_primary():
-    (line,) = compare_strict_mode({patroni.STRICT_KEY: False}, {})
-    assert line.startswith(patroni.SUSPENDED_KEY)
+    (line,) = compare_strict_mode({STRICT_KEY: False}, {})
+    assert line.startswith(SUSPENDED_KEY)
 
 
 @pytest.mark.parametrize("primary", [{}, STANDBY])
-@pytest.mark.parametrize("present", [{}, patroni.STRICT_SUSPENDED])
+@pytest.mark.parametrize("present", [{}, STRICT_SUSPENDED])
 def test_apply_neither_begins_nor_ends_a_suspension_of_strict_mode(present, primary):
     assert not compare_strict_mode(present, primary)
 
@@ -225,8 +225,8 @@ def test_apply_neither_begins_nor_ends_a_suspension_of_strict_mode(present, prim
 def test_quorum_mode_removes_the_suspension_so_that_strict_mode_does_not_return():
     section = CONTEXT.inventory.cluster.model_copy(update={"synchronous": "quorum"})
     quorum = replace(CONTEXT, inventory=CONTEXT.inventory.model_copy(update={"cluster": section}))
-    (line,) = compare_strict_mode(patroni.STRICT_SUSPENDED, STANDBY, quorum)
-    assert line.startswith(patroni.SUSPENDED_KEY)
+    (line,) = compare_strict_mode(STRICT_SUSPENDED, STANDBY, quorum)
+    assert line.startswith(SUSPENDED_KEY)
 
 
 # --- a host that --host leaves out ----------------------------------------------------------------------
