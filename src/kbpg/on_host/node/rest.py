@@ -22,10 +22,11 @@ IDLE_TIMEOUT = 5.0
 """Seconds until an unused connection is closed. Each one holds a thread, for which Patroni waits when it exits."""
 CONNECTION_LIFETIME = 60.0
 """Seconds until HAProxy must connect again, and so sees a new certificate or TLS mode."""
-AWAITS_WAL_QUERY = """
-select pid from pg_stat_get_activity(null)
- where backend_type = 'startup' and wait_event in ('RecoveryRetrieveRetryInterval', 'RecoveryWalStream')
-   and pg_last_wal_replay_lsn() - '0/0' = %s
+WAL_END_KNOWN_QUERY = """
+select not pg_is_in_recovery() or pg_last_wal_receive_lsn() is not null
+    or exists (select from pg_stat_get_activity(null)
+                where backend_type = 'startup'
+                  and wait_event in ('RecoveryRetrieveRetryInterval', 'RecoveryWalStream'))
 """
 
 
@@ -68,17 +69,15 @@ def sampled_status(node: Node, sample: Sample) -> Document | None:
     return None
 
 
-def is_wal_end_known(node: Node, status: Document) -> bool:
+def is_wal_end_known(node: Node) -> bool:
     """After a restart, a replica reports only the WAL that it has replayed, although its disk may have more.
 
     It starts to stream, or waits for WAL, only when it has replayed all of that.
     """
-    positions = status.get("xlog", {})
-    replayed = positions.get("replayed_location")
-    if not replayed or positions.get("received_location"):
+    if node.postgres.role in PRIMARY_ROLES:
         return True
     try:
-        return bool(node.postgres.query_from_thread(AWAITS_WAL_QUERY, replayed))
+        return node.postgres.is_running and bool(node.postgres.query_from_thread(WAL_END_KNOWN_QUERY)[0][0])
     except Exception:  # noqa: BLE001 (PostgreSQL has just stopped, or does not respond)
         return False
 
@@ -99,6 +98,8 @@ class Connection:
         extension = self._extension
         monitor = extension.monitor
         sampled = sampled_status(extension.node, monitor.wal.sample) if request.is_health_check else None
+        # Checked before the positions are read, because replay may finish in between
+        wal_end_known = not request.is_health_check and is_wal_end_known(extension.node)
         status = sampled or query_status()
         if replayed := status.get("xlog", {}).get("replayed_location"):
             monitor.staleness.replayed(replayed)
@@ -109,8 +110,7 @@ class Connection:
                 status["state"] = "stale"
         report = monitor.report() | {"later_timeline": extension.timelines.later_timeline}
         report["sync"] = extension.node.store.final_sync_state
-        if not request.is_health_check:
-            report["wal_end_known"] = is_wal_end_known(extension.node, status)
+        report["wal_end_known"] = wal_end_known
         self._last_status = status | {"kbpg": report}
         return self._last_status
 
