@@ -48,7 +48,7 @@ def member(host: str, roles: str) -> Series:
         **over("patroni_replica", R=1, r=1, s=1),
         **over("patroni_postgres_running", L=1, R=1, r=1),
         **over("patroni_postgres_streaming", R=1),
-        **over("patroni_quorum_standby", R=1),
+        **over("patroni_quorum_standby", R=1, r=1),
         **over("patroni_sync_standby"),
         **over("patroni_is_paused"),
         **over("patroni_xlog_location", L=5e9),
@@ -196,6 +196,10 @@ FAULTS: Mapping[str, tuple[Series, tuple[str, ...]]] = {
     ),
     "no replica keeps up": (
         {**member("db-2", "s" * LOOKS), **member("db-3", "s" * LOOKS)},
+        ("NoSyncStandby", "ReplicaMissing db-2", "ReplicaMissing db-3"),
+    ),
+    "both standbys run, but neither streams": (
+        {**member("db-2", "r" * LOOKS), **member("db-3", "r" * LOOKS)},
         ("NoSyncStandby", "ReplicaMissing db-2", "ReplicaMissing db-3"),
     ),
     "a disk hangs": (series("kbpg_node_stall_seconds", "db-1", 99, cause="disk"), ("NodeStalled db-1",)),
