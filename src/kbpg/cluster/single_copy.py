@@ -2,7 +2,13 @@
 
 from kbpg.cluster.patroni_change import patch_dynamic_config
 from kbpg.engine.model import Runtime
-from kbpg.services.patroni import STRICT_SUSPENDED
+from kbpg.services.patroni import STRICT_SUSPENDED, SYNCHRONOUS_STATES, read_node
+
+
+def is_only_standby(runtime: Runtime, primary: str, replica: str) -> bool:
+    status = read_node(runtime, primary)
+    replicas = status.replicas if status else ()
+    return [each.name for each in replicas if each.sync_state in SYNCHRONOUS_STATES] == [replica]
 
 
 def allow_single_copy(runtime: Runtime, host: str) -> None:

@@ -108,7 +108,7 @@ def test_a_site_can_be_promoted_without_the_ca_key(member):
 
 def test_fencing_works_with_an_outdated_application_password(member, monkeypatch):
     supersede(member, "b")
-    plan = type("Plan", (), {"primary": "db-1", "at_risk": ()})
+    plan = type("Plan", (), {"primary": "db-1", "at_risk": (), "leaves_one_node": False})
     monkeypatch.setattr("kbpg.cli.recovering.fence._plan", lambda *_, **__: plan)
     member.stop_at_session()
     output = member.kbpg("failover fence --yes", 1)

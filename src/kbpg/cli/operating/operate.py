@@ -36,7 +36,7 @@ from kbpg.cluster.patroni_change import require_movable_lock
 from kbpg.cluster.replica_drain import draining_replica
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.shutdown import require_not_stalled
-from kbpg.cluster.single_copy import allow_single_copy
+from kbpg.cluster.single_copy import allow_single_copy, is_only_standby
 from kbpg.cluster.switchover import SwitchoverResult, await_former_primary
 from kbpg.cluster.switchover import switchover as hand_over
 from kbpg.common.errors import Exit, HostError, Refused, UsageError
@@ -540,14 +540,20 @@ def reinit(
     with open_command(options, "reinit", REINIT_NEEDS) as (console, session, runtime):
         if host not in session.hosts:
             raise session.unreachable[host]
-        if find_primary(runtime) == host:
+        primary = find_primary(runtime)
+        if primary == host:
             raise Refused(
                 f"cannot reinitialize {host}: it is the primary",
                 hint="run kbpg switchover first, then kbpg reinit",
             )
         source = "a backup" if from_backup else "the primary"
+        is_last_standby = is_only_standby(runtime, primary, host)
+        if is_last_standby:
+            console.log(format_single_copy_warning(runtime.context.inventory, primary))
         require_confirmation(options, console, f"replace the data on {host} with a new copy from {source}?")
         console.show_spinner(f"reinit {host}")
         with draining_replica(runtime, host):
+            if is_last_standby:
+                allow_single_copy(runtime, primary)
             summary = _reinitialize_from_backup(runtime, host) if from_backup else reinitialize(runtime, host)
         console.report({"host": host, "done": summary}, [Line(summary, Style.GOOD)])
