@@ -18,6 +18,8 @@ def await_cause(lab, text):
 
 
 def test_commits_that_only_the_lost_primary_has_need_consent(cluster):
+    cluster.set("cluster", synchronous="quorum")
+    cluster.apply()
     primary, *replicas = primary_and_replicas(cluster)
     cluster.everywhere("docker stop patroni", tuple(replicas))
     with cluster.connect(cluster.proxies[0], 6432) as connection:

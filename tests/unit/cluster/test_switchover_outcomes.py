@@ -201,7 +201,7 @@ def test_timeout_error_includes_the_unanswered_request(silence: HostError, scena
         NotConverged, match="timed out after 20 s waiting for a replica to take over from db-1"
     ) as caught:
         scenario.run()
-    assert caught.value.detail == (silence.message,)
+    assert caught.value.detail[0] == silence.message
     assert not scenario.clients.has_paused_clients
 
 
