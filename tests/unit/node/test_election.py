@@ -19,6 +19,7 @@ class Replica:
     def __init__(self, received, replayed):
         self.node = Mock(in_standby_cluster=False)
         self.node.store.has_leader_key = False
+        self.node.store.final_sync_state = None
         self.node.postgres.query.return_value = [(received, replayed)]
         self.election = module.Election(self.node)
 
@@ -62,6 +63,16 @@ def test_a_replica_that_lacks_wal_streams_it_and_does_not_win_before():
     assert current.election.wal_source.name == "rival"
     assert not current.wins_against(status(900, 900), patroni_agrees=False)
     assert current.election.wal_source is None
+
+
+def test_the_former_primary_needs_as_many_responses_as_any_other_node():
+    former = Replica(900, 900)
+    former.node.name = "Former"
+    former.node.postgres.is_primary.return_value = False
+    former.node.store.is_failover_due = False
+    former.node.store.final_sync_state = {"members": ["former", "rival", "other"], "quorum": 1}
+    assert not former.wins_against()
+    assert former.wins_against(status(900, 900))
 
 
 def test_a_named_candidate_does_not_yield_to_the_rivals_of_an_earlier_cycle():

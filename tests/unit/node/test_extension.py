@@ -12,6 +12,7 @@ def extension():
     """A registered replica that no rule objects to."""
     found = Extension(Mock(), Mock())
     found.node.store.is_empty = False
+    found.node.store.final_sync_state = None
     found.node.postgres = Mock(role="replica", is_starting=False, is_primary=lambda: False)
     found.monitor.yields_election.return_value = False
     found.site = Mock(clones_first=False, enforce=lambda: None, why_not_promote=lambda: None)
