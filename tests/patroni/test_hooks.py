@@ -9,19 +9,15 @@ import os
 import signal
 import socket
 import ssl
-import tempfile
 import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
-from pathlib import Path
 
 import pytest
 from tests.patroni.local_cluster import DYNAMIC, local_cluster, until
-from tests.patroni.releases import RELEASES, Build
 from tests.unit.node.test_tls import Authority
 
-from kbpg.inventory.consensus import ETCD_CLIENT
 from kbpg.on_host.node.adapter import etcd_client
 from kbpg.on_host.node.adapter.launch import DEFAULT_HOOKS
 from kbpg.on_host.node.rewind import MARKER, POINT_OF_NO_RETURN
@@ -34,22 +30,6 @@ DELAYED_ACK = 0.035
 IDLE_CONNECTIONS = 50
 MAX_WAKEUPS = 40
 """Per second and waiting thread. kbpg's switch interval causes 10, and Python's 200."""
-
-
-def install(release):
-    with tempfile.TemporaryDirectory(prefix="kbpg-") as name:
-        Path(name).chmod(0o755)
-        yield Build(release, Path(name), *ETCD_CLIENT)
-
-
-@pytest.fixture(scope="module")
-def build():
-    yield from install(RELEASES[-1])
-
-
-@pytest.fixture(scope="module")
-def build_before_5():
-    yield from install("4.1.6")
 
 
 # --- Fencing ---

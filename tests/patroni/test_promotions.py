@@ -3,27 +3,16 @@
 import json
 import os
 import signal
-import tempfile
 import time
-from pathlib import Path
 
 import pytest
 from tests.patroni.local_cluster import local_cluster, until
-from tests.patroni.releases import RELEASES, Build
 
-from kbpg.inventory.consensus import ETCD_CLIENT
 from kbpg.services.patroni import STRICT_KEY, STRICT_SUSPENDED, SUSPENDED_KEY
 
 PROMOTED = "promoted self to leader"
 NOT_ELECTED = "i am not the healthiest node"
 ELECTIONS = 4
-
-
-@pytest.fixture(scope="module")
-def build():
-    with tempfile.TemporaryDirectory(prefix="kbpg-") as name:
-        Path(name).chmod(0o755)
-        yield Build(RELEASES[-1], Path(name), *ETCD_CLIENT)
 
 
 @pytest.fixture
