@@ -53,6 +53,8 @@ class Clock:
     def time(self):
         return self.now
 
+    monotonic = time  # Patroni 5 uses this one
+
     def sleep(self, seconds):
         self.now += seconds
 

@@ -60,12 +60,12 @@ def test_a_hook_that_does_not_fit_fails_the_build(build, changed):
     assert "Traceback" not in step.stderr
 
 
-@pytest.mark.parametrize("changed", ["def _do_refresh_lease(self, added,", "def renamed(self,"])
+@pytest.mark.parametrize("changed", ["def _run_and_handle_exceptions(self, added,", "def renamed(self,"])
 def test_a_hook_for_etcd_is_checked_before_the_image_has_its_client(build, changed):
-    build.edit("dcs/etcd3.py", "def _do_refresh_lease(self,", changed)
+    build.edit("dcs/etcd.py", "def _run_and_handle_exceptions(self,", changed)
     step = build.check_hooks()
     assert step.returncode == 1
-    assert "_do_refresh_lease" in step.stderr
+    assert "_run_and_handle_exceptions" in step.stderr
     assert "Traceback" not in step.stderr
 
 

@@ -126,7 +126,8 @@ NEEDED_FOR = {
 
 
 def test_each_hook_has_a_case():
-    assert NEEDED_FOR.keys() == {hook.name for hook in etcd_client.load_hooks()}
+    before_5 = {"Etcd3._do_refresh_lease"}
+    assert NEEDED_FOR.keys() - before_5 == {hook.name for hook in etcd_client.load_hooks()}
 
 
 def test_the_oldest_release_needs_each_hook(tmp_path):
