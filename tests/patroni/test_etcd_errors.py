@@ -18,7 +18,7 @@ from kbpg.inventory.consensus import ETCD_CLIENT
 from kbpg.on_host.node.adapter import etcd_client
 
 SERIES = [list(releases) for _, releases in groupby(RELEASES, key=lambda each: each.rpartition(".")[0])]
-ENDS_OF_SERIES = [releases[index] for releases in SERIES for index in (0, -1)]
+ENDS_OF_SERIES = sorted({releases[index] for releases in SERIES for index in (0, -1)})
 GRPC_CODES = range(1, 17)
 GRANT = "lease/grant"
 TRANSACTION = "kv/txn"
