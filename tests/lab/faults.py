@@ -98,10 +98,9 @@ def psql(lab: Lab, host: str, query: str, database: str = "postgres") -> str:
     return lab.sh(host, f"{command} -p {port} -d {database} -Atq <<'SQL'\n{query}\nSQL").strip()
 
 
-def pooler(lab: Lab, proxy: str, command: str) -> None:
-    """Run a command on PgBouncer's admin console."""
+def pooler_console(lab: Lab, proxy: str) -> psycopg.Connection[Any]:
     script = 'sed -n \'s/^"pgbouncer_auth" "\\(.*\\)"$/\\1/p\' /opt/keybuzz/pgbouncer/userlist.txt'
-    with psycopg.connect(
+    return psycopg.connect(
         host=lab.addresses[proxy],
         port=6432,
         dbname="pgbouncer",
@@ -110,7 +109,12 @@ def pooler(lab: Lab, proxy: str, command: str) -> None:
         autocommit=True,
         prepare_threshold=None,
         connect_timeout=5,
-    ) as console:
+    )
+
+
+def pooler(lab: Lab, proxy: str, command: str) -> None:
+    """Run a command on PgBouncer's admin console."""
+    with pooler_console(lab, proxy) as console:
         console.execute(command.encode())
 
 

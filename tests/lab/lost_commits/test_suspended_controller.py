@@ -6,8 +6,8 @@ import subprocess
 import sys
 from contextlib import contextmanager
 
-import psycopg
 import pytest
+from tests.lab.faults import pooler_console
 from tests.lab.harness import ENVIRONMENT, PROXIES, killed_on_exit
 from tests.lab.load import no_client_errors
 
@@ -57,17 +57,7 @@ def switchover_after_suspension(cluster, method, ending):
 
 
 def show(cluster, proxy, what):
-    script = 'sed -n \'s/^"pgbouncer_auth" "\\(.*\\)"$/\\1/p\' /opt/keybuzz/pgbouncer/userlist.txt'
-    with psycopg.connect(
-        host=cluster.addresses[proxy],
-        port=6432,
-        dbname="pgbouncer",
-        user="pgbouncer_auth",
-        password=cluster.sh(proxy, script).strip(),
-        autocommit=True,
-        prepare_threshold=None,
-        connect_timeout=5,
-    ) as console:
+    with pooler_console(cluster, proxy) as console:
         return {row[0]: row[1] for row in console.execute(f"SHOW {what}".encode())}
 
 
