@@ -74,13 +74,16 @@ def leaves_one_node(outage: Outage, host: str) -> bool:
     return not any(node.is_candidate and node.name != host and node not in ahead for node in outage.nodes)
 
 
-def is_waiting_alone(runtime: Runtime, host: str) -> bool:
-    """Return whether `host` is the only primary, and strict mode makes its commits wait for a replica."""
+def read_state_if_waiting_alone(runtime: Runtime, host: str) -> Outage | None:
+    """Return the state if `host` is the only primary, and strict mode makes its commits wait for a replica."""
     status = read_node(runtime, host)
     if not (status and status.is_primary) or status.is_standby_leader or status.has_synchronous_standby:
-        return False
+        return None
     config = runtime.read(ConfigFact(runtime.context.inventory.ports.patroni), host)
-    return bool(config and config.get(STRICT_KEY)) and read_outage(runtime).primaries == (host,)
+    if not (config and config.get(STRICT_KEY)):
+        return None
+    outage = read_outage(runtime)
+    return outage if outage.primaries == (host,) else None
 
 
 def await_commit(runtime: Runtime, primary: str) -> None:

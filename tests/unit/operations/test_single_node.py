@@ -8,6 +8,7 @@ from tests.fakes.outage_hosts import OutageHosts
 from kbpg.cluster import single_copy
 from kbpg.cluster.outage.reader import read_outage
 from kbpg.cluster.outage.state import WalPosition
+from kbpg.operations import failover
 from kbpg.operations.failover import leaves_one_node
 from kbpg.services.patroni import StreamingReplica
 
@@ -34,3 +35,23 @@ def test_a_reinit_leaves_one_node_only_if_it_takes_the_last_standby(monkeypatch,
     replicas = [StreamingReplica(name, "streaming", state) for name, state in states.items()]
     monkeypatch.setattr(single_copy, "read_node", lambda *_: Mock(replicas=replicas))
     assert single_copy.is_only_standby(Mock(), "db-1", "db-2") is expected
+
+
+@pytest.mark.parametrize(
+    ("has_standby", "is_strict", "primaries", "is_waiting"),
+    [
+        (False, True, ("db-1",), True),
+        (True, True, ("db-1",), False),
+        (False, False, ("db-1",), False),
+        (False, True, ("db-1", "db-2"), False),
+    ],
+)
+def test_only_a_single_primary_whose_commits_wait_may_continue_alone(
+    monkeypatch, has_standby, is_strict, primaries, is_waiting
+):
+    status = Mock(is_standby_leader=False, has_synchronous_standby=has_standby)
+    outage = Mock(primaries=primaries)
+    monkeypatch.setattr(failover, "read_node", lambda *_: status)
+    monkeypatch.setattr(failover, "read_outage", lambda _: outage)
+    runtime = Mock(read=lambda *_: {"synchronous_mode_strict": is_strict})
+    assert failover.read_state_if_waiting_alone(runtime, "db-1") is (outage if is_waiting else None)

@@ -29,7 +29,6 @@ from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.client_pause import PauseOptions
 from kbpg.cluster.disruption import require_node_returns
 from kbpg.cluster.outage.permit import Permit, Promote
-from kbpg.cluster.outage.reader import read_outage
 from kbpg.cluster.outage.refusals import require_permit
 from kbpg.cluster.outage.state import Node, Outage
 from kbpg.cluster.patroni_change import require_movable_lock
@@ -51,9 +50,9 @@ from kbpg.operations import patroni_pause, split_brain
 from kbpg.operations.failover import (
     await_commit,
     fail_over,
-    is_waiting_alone,
     leaves_one_node,
     read_failover_state,
+    read_state_if_waiting_alone,
     require_may_resume,
 )
 from kbpg.operations.hooks import OperationHooks
@@ -196,8 +195,8 @@ def run_failover(options: Options, to: str, *, accept_loss: bool) -> None:
     inventory.require_db_host(inventory.host(to).name)
     inventory.topology.require_promotable(to)
     with open_command(options, "failover", FAILOVER_NEEDS) as (console, _, runtime):
-        if accept_loss and is_waiting_alone(runtime, to):
-            _continue_alone(options, console, runtime, to)
+        if accept_loss and (waiting := read_state_if_waiting_alone(runtime, to)):
+            _continue_alone(options, console, runtime, waiting)
             return
         outage = read_failover_state(runtime)
         console.stop_spinner()
@@ -223,8 +222,8 @@ def _require_yes(options: Options) -> None:
         raise Refused("nothing was changed", hint="use --yes to proceed")
 
 
-def _continue_alone(options: Options, console: Console, runtime: Runtime, primary: str) -> None:
-    outage = read_outage(runtime)
+def _continue_alone(options: Options, console: Console, runtime: Runtime, outage: Outage) -> None:
+    (primary,) = outage.primaries
     console.stop_spinner()
     console.log(format_single_copy_warning(runtime.context.inventory, primary))
     _require_yes(options)
