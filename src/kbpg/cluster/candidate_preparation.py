@@ -39,7 +39,7 @@ def _possible_winners(runtime: Runtime, primary: str) -> list[str]:
 def choose_receiving_candidate(runtime: Runtime, primary: str, to: str) -> str:
     """Return `to` if it receives the primary's WAL. Without `to`, name a replica only if another one does not.
 
-    A replica whose connection has gone silent still counts as streaming. The primary's shutdown would wait for it
+    A replica whose connection drops packets still counts as streaming. The primary's shutdown would wait for it
     until `wal_sender_timeout`. Call this after a checkpoint, so that there is new WAL. Raises `Refused`.
     """
     names = [to] if to else _possible_winners(runtime, primary)

@@ -1,4 +1,4 @@
-"""A replica whose connection has gone silent is not the candidate of a switchover."""
+"""A replica whose connection drops packets is not the candidate of a switchover."""
 
 from unittest.mock import Mock
 
