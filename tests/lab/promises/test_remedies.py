@@ -51,8 +51,14 @@ def test_a_changed_replication_password(cluster):
         assert "cannot open a replication connection" in cluster.fails(*command)
     assert cluster.leader() == primary
 
+    assert "role-password" in cluster.findings()
+    status = cluster.json("status")
+    assert (status["status"], status["promises"]["failover"]["outcome"]) == ("degraded", "failed")
+
     psql(cluster, primary, "select pg_terminate_backend(pid) from pg_stat_replication")
-    follow_remedy(cluster, "role-password", "failover")
+    cluster.until(lambda: "commits wait" in cluster.kbpg("status").out, 30, "no replica can log in")
+    run_as_printed(cluster.findings()["role-password"])
+    await_no_findings(cluster)
 
 
 def test_a_primary_that_would_not_start(cluster):

@@ -21,6 +21,7 @@ from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.services.templates import render
 from kbpg.steps import s02_patroni
 from kbpg.steps.resources.databases import Database, Extension, PrimaryResource, Role, Schema
+from kbpg.steps.resources.early_repair import EarlyRepair
 from kbpg.steps.resources.roles import AuthQuery, NoPasswordsInStatStatements
 from kbpg.steps.resources.versions import RecordedVersions, VersionsRecordedBeforeUpdate
 from kbpg.steps.selection import StageId
@@ -175,6 +176,19 @@ def test_a_password_that_matches_keeps_its_verifier(statements: Statements) -> N
     """PgBouncer logs in with SCRAM keys derived from the old one."""
     fix(Role(CONTEXT, "kb_app", PASSWORD, replication=True), role())
     assert statements.seen == ['ALTER ROLE "kb_app" WITH LOGIN NOSUPERUSER REPLICATION']
+
+
+def test_the_repair_of_the_replication_role_waits_for_no_replica(statements: Statements) -> None:
+    """They cannot log in until it has committed."""
+    replicator = Role(CONTEXT, "kb_app", PASSWORD, replication=True)
+    change = compared(replicator, role()).change
+    assert change is not None
+    hosts = {name: FakeHost(name) for name in DATABASES}
+    EarlyRepair(replicator).fix(runtime(CLUSTER, hosts, known(replicator, role())), change)
+    assert statements.seen == [
+        "SET synchronous_commit = local",
+        'ALTER ROLE "kb_app" WITH LOGIN NOSUPERUSER REPLICATION',
+    ]
 
 
 # --- databases ---------------------------------------------------------------------------------------

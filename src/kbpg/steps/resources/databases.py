@@ -39,15 +39,22 @@ class PrimaryResource(Resource):
         self._context = context
         self._node = NodeFact(context.inventory.ports.patroni)
         self._future_primary = ""
+        self._waits_for_replicas = True
         self._hosts = context.db_names
         self._login = context.superuser_login(database)
 
     def on_future_primary(self, host: str) -> Self:
         """Return this resource for a writable node that has neither the leader lock nor replicas yet."""
-        pinned = copy.copy(self)
+        pinned = self.with_local_commits()
         pinned._future_primary = host
         pinned._hosts = [host]
         return pinned
+
+    def with_local_commits(self) -> Self:
+        """Return this resource with changes that wait for no replica."""
+        local = copy.copy(self)
+        local._waits_for_replicas = False
+        return local
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         facts = (self._node, *(self._skipped_on_replicas(fact, context) for fact in self.facts))
@@ -86,7 +93,7 @@ class PrimaryResource(Resource):
                 "this site is the standby, which gets its roles and databases from the source",
                 hint="run kbpg apply-all on the source first",
             )
-        if self._future_primary:  # it has no replicas yet
+        if not self._waits_for_replicas:
             statements = (SQL("SET synchronous_commit = local"), *statements)
         sql.execute(runtime.hosts[self.find_primary(runtime.facts)], login or self._login, *statements)
 

@@ -13,7 +13,7 @@ class EarlyRepair(Resource):
 
     def __init__(self, resource: PrimaryResource) -> None:
         self.id = f"early:{resource.id}"
-        self._resource = resource
+        self._resource = resource.with_local_commits()  # the replicas may need this repair to connect
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return self._resource.required_facts(place, context)
