@@ -127,11 +127,11 @@ def await_successor(runtime: Runtime, plan: FencePlan) -> str:
         and not _lock_holders(_read_nodes(runtime)[1])
     ):
         _promote_replica(runtime, plan)
-    if plan.leaves_one_node:
-        allow_single_copy(runtime, plan.replicas[0])
     problem = "no replica was promoted"
     for _ in runtime.poll(over=NodeProgress(runtime, plan.replicas, seconds).has_stalled):
         for name in (name for name, node in _read_nodes(runtime)[0].items() if node.is_primary):
+            if plan.leaves_one_node:  # the store may have had no quorum before the election
+                allow_single_copy(runtime, name)
             try:
                 write_directly(runtime.context, runtime.hosts[name])
             except HostError as error:

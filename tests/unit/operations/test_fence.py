@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.health_scenario import Scenario
-from tests.fakes.outage_hosts import OutageHosts
+from tests.fakes.outage_hosts import REPLICA, OutageHosts
 from tests.fakes.small_cluster import DATABASES
 
 from kbpg.cluster.outage.permit import Permit
@@ -104,6 +104,23 @@ def test_fencing_accepts_no_loss_by_itself(fenced):
         promote_replica(fenced)
     assert fenced.promoted == []
     assert promote_replica(fenced, "db-1") == [Permit(("db-2",), ("db-1",))]
+
+
+def test_strict_mode_is_suspended_once_the_last_replica_is_the_primary(monkeypatch, clock):
+    """With Raft, there is no quorum for that change until the fenced node's Patroni has restarted."""
+    roles = ["replica", "replica", "primary"]
+    events = []
+
+    def read_nodes(_):
+        events.append(roles.pop(0))
+        return {"db-2": replace(REPLICA, role=events[-1])}, {}
+
+    monkeypatch.setattr(fence, "_read_nodes", read_nodes)
+    monkeypatch.setattr(fence, "allow_single_copy", lambda _, host: events.append(f"suspend on {host}"))
+    monkeypatch.setattr(fence, "write_directly", lambda *_: events.append("write"))
+    plan = FencePlan("db-1", ("db-2",), (), manual=False)
+    assert fence.await_successor(OutageHosts().runtime(), plan) == "db-2"
+    assert events == ["replica", "replica", "primary", "suspend on db-2", "write"]
 
 
 @pytest.mark.parametrize("state", [{"down": ["db-2", "db-3"]}, {"progress": ProbeReport("disk", 30)}])
