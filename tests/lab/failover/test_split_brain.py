@@ -5,7 +5,9 @@ import shlex
 
 import pytest
 from tests.lab.faults import psql
+from tests.lab.faults_patroni import suspending_strict_mode
 from tests.lab.harness import DB, PROXIES
+from tests.lab.hints import Terminal
 
 pytestmark = pytest.mark.layout("backup")
 
@@ -58,3 +60,18 @@ def test_the_remedy_keeps_the_primary_that_has_written_more_on_the_older_timelin
     assert rows_in_directory(cluster, other, json.loads(ran.out)["kept"][other][0]) == 3
     assert cluster.rest(keep)["timeline"] > abandoned, "disaster recovery follows the newest timeline"
     cluster.json("backup", "check")
+
+    keep_a_primary_that_no_replica_follows(cluster, keep, other)
+
+
+def keep_a_primary_that_no_replica_follows(cluster, keep, other):
+    (stopped,) = set(DB) - {keep, other}
+    cluster.json("pause")
+    cluster.sh(stopped, "docker exec patroni pg_ctl stop")
+    promote_without_patroni(cluster, other)
+    terminal = Terminal(cluster)
+    with suspending_strict_mode(cluster):
+        terminal.run(f"kbpg failover demote-others --to {keep} --yes")
+    assert f"acknowledged commits will be only on {keep}" in terminal.output
+    cluster.assert_healthy()
+    assert {psql(cluster, name, "select count(*) from split") for name in DB} == {"50"}

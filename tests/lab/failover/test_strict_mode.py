@@ -1,8 +1,13 @@
-"""With `synchronous: strict`, only a node that can be promoted confirms a commit."""
+"""With `synchronous: strict`, only a node that can be promoted confirms a commit, unless kbpg leaves one node."""
 
 from contextlib import closing
 
-from tests.lab.faults import primary_and_replicas, psql, undone
+import pytest
+from tests.lab.faults import cut, primary_and_replicas, psql, undone
+from tests.lab.faults_patroni import await_synchronous_standbys, suspending_strict_mode
+from tests.lab.hints import Terminal
+from tests.lab.load import writing
+from tests.lab.stalls import forget_fencings
 
 RECEIVE_WAL = """
 docker exec -i patroni python3 - <<'END'
@@ -44,3 +49,25 @@ def test_a_wal_receiver_does_not_confirm_a_commit(cluster):
         cluster.until(lambda: psql(cluster, primary, WAITING) == "0", 60, "a replica confirms the commit")
         assert connection.pgconn.get_result().command_status == b"CREATE TABLE"
     cluster.await_streaming(60)
+
+
+@pytest.mark.keeps_cluster
+def test_a_fencing_and_a_reinit_that_leave_one_node_suspend_it(cluster):
+    fenced, successor, stopped = primary_and_replicas(cluster)
+    no_replication = cut("OUTPUT ! -o lo -p tcp --dport 5432")
+    warning = f"acknowledged commits will be only on {successor}"
+    terminal = Terminal(cluster)
+    with writing(cluster) as load, undone(cluster, stopped, "docker stop patroni", "docker start patroni"):
+        await_synchronous_standbys(cluster, fenced, successor)
+        with suspending_strict_mode(cluster), undone(cluster, fenced, no_replication, "iptables -F"):
+            terminal.run("kbpg failover fence --yes")
+            assert warning in terminal.output
+            load.keep_writing_for(1)
+            assert not cluster.rest(successor, "/config")["synchronous_mode_strict"]
+
+        await_synchronous_standbys(cluster, successor, fenced)
+        with suspending_strict_mode(cluster):
+            terminal.run(f"kbpg reinit --host {fenced} --yes")
+            assert warning in terminal.output
+    cluster.await_streaming(120)
+    forget_fencings(cluster)
