@@ -38,17 +38,24 @@ def test_commits_that_only_the_lost_primary_has_need_consent(cluster):
     assert psql(cluster, cluster.leader(), "select count(*) from public.kept", "keybuzz") == "100"
 
 
+def advises_resume(lab):
+    return await_findings(lab, {NO_PRIMARY})[NO_PRIMARY]["remedy"].endswith(" resume")
+
+
 def test_a_lost_primary_needs_no_consent_if_the_replicas_have_every_commit(cluster):
+    """Only its disk is lost. In a pause, a host that is out of reach could still be a primary."""
     primary, *replicas = primary_and_replicas(cluster)
     terminal = Terminal(cluster)
     with writing(cluster):
         terminal.run("kbpg pause --yes")
-        power("kill", primary)
-        assert await_cause(cluster, "maintenance mode")["remedy"].endswith(" resume")
+        inject(cluster, {primary: "empty-disk"})
+        await_cause(cluster, "maintenance mode")
+        cluster.until(lambda: advises_resume(cluster), 90, "the advice to resume")
         if terminal.run(f"kbpg failover --to {replicas[0]} --yes", code=None):
             terminal.follow(r"kbpg failover --to \S+ --yes")
         assert "/sync key shows" in terminal.output
-        operator = Operator(cluster, [primary])
+        terminal.run("kbpg resume")
+        operator = Operator(cluster)
         operator.recover()
     assert not operator.gave_consent
 

@@ -3,7 +3,7 @@
 import pytest
 import yaml
 from tests.lab.backups import PROXY, BackupCluster, until
-from tests.lab.faults import psql
+from tests.lab.faults import psql, role
 from tests.lab.harness import DB, ENVIRONMENT, PROXIES, REST
 from tests.lab.incidents import await_alert
 from tests.lab.migration import SCHEMA, SOURCE_PASSWORD, TRACES, PlainServer, version, writable_hosts, writing
@@ -14,8 +14,13 @@ UPGRADE = ("upgrade", "--to", "18")
 
 
 def fail_over(cluster, clients):
+    """Each version has at most two nodes, so commits then wait until the operator continues on one."""
     (primary,) = writable_hosts(cluster)
     with cluster.powered_off(primary):
+        until(lambda: writable_hosts(cluster), 90, "a failover")
+        (successor,) = writable_hosts(cluster)
+        until(lambda: role(cluster, successor) == "primary", 30, "Patroni to report the promotion")
+        cluster.json("failover", "--to", successor, "--accept-loss")
         clients.check()
     await_rejoin(cluster, primary)
 

@@ -6,6 +6,7 @@ import shlex
 import pytest
 from tests.lab.every_node import writing_directly
 from tests.lab.faults import await_findings, await_log, primary_and_replicas, role
+from tests.lab.faults_patroni import await_synchronous_standbys
 from tests.lab.harness import DB, PROXIES
 from tests.lab.layouts import raise_etcd_term
 
@@ -111,10 +112,12 @@ def test_deleted_keys_do_not_let_an_outdated_replica_take_over(cluster):
     primary, behind, replica = primary_and_replicas(cluster)
     with writing_directly(cluster) as await_writes:
         block = "iptables -{} OUTPUT -p tcp --dport 5432 ! -o lo -j REJECT --reject-with tcp-reset"
-        cluster.everywhere(block.format("I"), (behind, replica))
+        cluster.sh(behind, block.format("I"))
+        await_synchronous_standbys(cluster, primary, replica)
         await_writes()
+        cluster.sh(replica, "docker stop patroni")
         cluster.sh(primary, "docker stop patroni")
-        cluster.everywhere(block.format("D"), (behind, replica))
+        cluster.sh(behind, block.format("D"))
         cluster.sh(behind, DELETE_KEYS)
         await_log(cluster, behind, "consensus store is empty")
         follow_remedy(cluster)
