@@ -195,6 +195,7 @@ class RestoreSimulation(Simulation):
     def run_cutover_guard(self):
         """Do what cutover-guard.sh does when its heartbeats stop."""
         if self.hosts["db-3"].watches and self.leader != "db-3":
+            self.hosts["db-3"].watches[-1].alive = False
             self.stop("db-3")
             self.agent("db-3", messages.RevertSwap("restored", STAMP))
             self.paused = False

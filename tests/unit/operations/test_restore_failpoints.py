@@ -1,5 +1,7 @@
 """A restore that is killed in any phase is finished or rolled back, and loses no acknowledged commit."""
 
+import subprocess
+
 import pytest
 from tests.fakes.agent_host import STAMP
 from tests.fakes.failpoints import every_phase
@@ -10,7 +12,8 @@ from kbpg.capabilities.backup.operations.restore_copy import CopyRequest
 from kbpg.capabilities.backup.operations.restore_resume import resolve_interrupted_restore
 from kbpg.capabilities.backup.operations.restore_undo import discard_pre_restore_data, prepare_undo
 from kbpg.capabilities.backup.services.restore_state import RestorePhase
-from kbpg.common.errors import Refused
+from kbpg.common.errors import HostError, Refused
+from kbpg.common.local import load_host_script
 from kbpg.on_host.backup.planner import Target
 from kbpg.services.state_file import RESTORE_STATE
 
@@ -79,6 +82,38 @@ def test_killed_restore_that_the_guard_has_rolled_back(cluster, phase):
         run_restore(cluster)
     cluster.run_cutover_guard()
     resume_and_check(cluster, phase)
+
+
+def test_the_primary_is_not_stopped_once_the_guard_has_rolled_back(cluster, monkeypatch):
+    with monkeypatch.context() as suspended:
+        suspended.setattr(restore, "checkpoint", lambda *_: cluster.run_cutover_guard())
+        with pytest.raises(HostError, match="lost contact with the cutover guard"):
+            run_restore(cluster)
+    assert not any("pg_ctl stop" in argv[-1] for argv in cluster.hosts["db-1"].journal)
+    resume_and_check(cluster, RestorePhase.STOP_PRIMARY)
+
+
+def test_the_copy_is_not_started_once_the_guard_has_resumed_patroni(cluster, monkeypatch):
+    host = cluster.hosts["db-3"]
+    start_background = host.start_background
+
+    def start_and_suspend(*arguments, **options):
+        guard = start_background(*arguments, **options)
+        cluster.run_cutover_guard()
+        return guard
+
+    with monkeypatch.context() as suspended:
+        suspended.setattr(host, "start_background", start_and_suspend)
+        with pytest.raises(HostError, match="lost contact with the cutover guard"):
+            run_restore(cluster)
+    assert not any("pg_ctl stop" in argv[-1] for argv in host.journal)
+    resume_and_check(cluster, RestorePhase.START_COPY)
+
+
+def test_the_guard_script_confirms_each_request_until_it_is_dismissed():
+    argv = ["sh", "-c", load_host_script("cutover-guard.sh"), "guard", "60"]
+    ran = subprocess.run(argv, input=".?.?d", capture_output=True, text=True, check=True)
+    assert ran.stdout.split() == ["kbpg-copy:guarded", "kbpg-copy:confirmed", "kbpg-copy:confirmed"]
 
 
 @pytest.mark.parametrize("phase", phases(RestorePhase.RESUME_CLIENTS, RestorePhase.RESUME_PATRONI))

@@ -238,7 +238,7 @@ def test_data_that_has_been_primary_is_not_rolled_back(stage: str, place: str) -
 def test_cutover_is_not_rolled_back_after_clients_resume(
     monkeypatch: pytest.MonkeyPatch, waited: dict[str, float], stage: str
 ) -> None:
-    def take_lead(site: Any, change: Cutover, done: restore.CutoverResult) -> None:
+    def take_lead(site: Any, change: Cutover, done: restore.CutoverResult, guard: Any) -> None:
         done.waited.update(waited)
         raise HostError("db-2", "the SSH connection was lost")
 

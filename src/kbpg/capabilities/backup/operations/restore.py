@@ -21,6 +21,7 @@ from kbpg.capabilities.backup.operations.restore_placement import (
     run_agent_with_patroni_stopped,
 )
 from kbpg.capabilities.backup.operations.restore_rollback import (
+    CutoverGuard,
     end_failed_cutover,
     resumed_if_rollback_fails,
     roll_back_cutover,
@@ -85,15 +86,17 @@ def cut_over(runtime: Runtime, change: Cutover) -> CutoverResult:
     with resumed_if_rollback_fails(runtime, change), run_cutover_guard(runtime, change) as guard:
         try:
             if not change.is_in_place:
+                guard.require_confirmation()
                 _start_copy_with_roles(runtime, change, done)
             if change.leaving:
                 progress.begin(RestorePhase.PAUSE_CLIENTS)
                 checkpoint(runtime, change.leaving)
             allow_single_copy(runtime, change.to)
             if change.leaving:
-                _switch_clients_to_copy(runtime, change, done)
+                _switch_clients_to_copy(runtime, change, done, guard)
             _require_copy_has_leader_lock(runtime, change, done)
         except BaseException as error:
+            guard.await_rollback()
             # Once clients have resumed, the copy has their commits
             if roll_back_cutover(runtime, replace(change, stage=SERVING) if done.waited else change):
                 end_failed_cutover(runtime, change)
@@ -102,7 +105,7 @@ def cut_over(runtime: Runtime, change: Cutover) -> CutoverResult:
                 error.hint = "once every host is back, run kbpg apply-all to finish the restore"
             raise
         finally:
-            guard.send(b"d")
+            guard.dismiss()
     progress.begin(RestorePhase.UPDATE_LOGINS)
     done.problems |= _apply_step_collecting_failures(runtime, LOGINS_STEP)
     finish_cutover(runtime, change, set_aside=True)
@@ -203,7 +206,9 @@ def _start_copy(runtime: Runtime, change: Cutover) -> None:
         raise HostError(change.to, "the restored copy does not accept writes")
 
 
-def _switch_clients_to_copy(runtime: Runtime, change: Cutover, done: CutoverResult) -> None:
+def _switch_clients_to_copy(
+    runtime: Runtime, change: Cutover, done: CutoverResult, guard: CutoverGuard
+) -> None:
     """Stop the old primary, keep its data, and resume each proxy once a write through it reaches the copy.
 
     The result is recorded in `done`. Raises `KbpgError`, possibly after the old primary was stopped.
@@ -215,6 +220,7 @@ def _switch_clients_to_copy(runtime: Runtime, change: Cutover, done: CutoverResu
     progress = restore_progress(runtime, change)
     with pause_for_restore(runtime, change.leaving, f"restore cutover from {change.leaving}") as clients:
         progress.begin(RestorePhase.STOP_PRIMARY)
+        guard.require_confirmation()
         if change.is_in_place:
             _start_copy_with_roles(runtime, change, done)
         else:

@@ -44,6 +44,9 @@ from kbpg.services.patroni import ClusterFact, NodeFact, read_node
 HEARTBEAT_TIMEOUT = 5
 """Seconds without a heartbeat from kbpg before the guard acts."""
 HEARTBEAT_INTERVAL = 1.0
+GUARD_REPLY_TIMEOUT = 10.0
+GUARD_ROLLBACK_TIMEOUT = 180.0
+"""Seconds for the guard to stop the copy, put its host's own data back, and resume Patroni."""
 _GUARD_SCRIPT = load_host_script("cutover-guard.sh")
 _INTACT_SCRIPT = load_host_script("copy-intact.sh")
 COPY_KEPT = (
@@ -56,8 +59,41 @@ COPY_OUTDATED = (
 COPY_LOST = "the restored copy is lost, because Patroni has begun to make it a replica"
 
 
+class CutoverGuard:
+    """A handle on the guard script that runs on the copy's host."""
+
+    def __init__(self, host: str, process: BackgroundProcess) -> None:
+        self._host = host
+        self._process = process
+        self._is_lost = False
+
+    def require_confirmation(self) -> None:
+        """Raise `HostError` if it may have begun to roll back. After a suspension, its channel still seems open."""
+        if self._process.send(b"?") and self._process.await_output(
+            "kbpg-copy:confirmed", GUARD_REPLY_TIMEOUT
+        ):
+            return
+        self._is_lost = True
+        raise HostError(
+            self._host,
+            "lost contact with the cutover guard, so the primary was not stopped",
+            detail=[
+                f"it rolls the cutover back if kbpg is suspended or unreachable for {HEARTBEAT_TIMEOUT} s"
+            ],
+            hint="run the same command again",
+        )
+
+    def await_rollback(self) -> None:
+        """Let a guard that has not confirmed finish, so that kbpg does not move the same directories meanwhile."""
+        if self._is_lost:
+            self._process.release(GUARD_ROLLBACK_TIMEOUT)
+
+    def dismiss(self) -> None:
+        self._process.send(b"d")
+
+
 @contextmanager
-def run_cutover_guard(runtime: Runtime, change: Cutover) -> Iterator[BackgroundProcess]:
+def run_cutover_guard(runtime: Runtime, change: Cutover) -> Iterator[CutoverGuard]:
     """Run a guard on the copy's host, which rolls the cutover back if kbpg's heartbeats stop."""
     rounds = runtime.context.inventory.timers.loop_wait + 1
     location = copy_location_command(runtime, change)
@@ -65,7 +101,11 @@ def run_cutover_guard(runtime: Runtime, change: Cutover) -> Iterator[BackgroundP
         _GUARD_SCRIPT, "kbpg-guard", HEARTBEAT_TIMEOUT, change.name, change.stamp, rounds, location
     )
     guard = runtime.hosts[change.to].start_background(
-        words, shown="run the cutover guard", marker="kbpg-copy:guarded", timeout=10.0, guarded=True
+        words,
+        shown="run the cutover guard",
+        marker="kbpg-copy:guarded",
+        timeout=GUARD_REPLY_TIMEOUT,
+        guarded=True,
     )
     ended = threading.Event()
 
@@ -75,7 +115,7 @@ def run_cutover_guard(runtime: Runtime, change: Cutover) -> Iterator[BackgroundP
 
     run_in_background(send_heartbeats, unattended=True)
     try:
-        yield guard
+        yield CutoverGuard(change.to, guard)
     finally:
         ended.set()
         guard.release()
