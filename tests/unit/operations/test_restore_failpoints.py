@@ -1,6 +1,7 @@
 """A restore that is killed in any phase is finished or rolled back, and loses no acknowledged commit."""
 
 import subprocess
+from dataclasses import replace
 
 import pytest
 from tests.fakes.agent_host import STAMP
@@ -15,6 +16,7 @@ from kbpg.capabilities.backup.services.restore_state import RestorePhase
 from kbpg.common.errors import HostError, Refused
 from kbpg.common.local import load_host_script
 from kbpg.on_host.backup.planner import Target
+from kbpg.services.patroni import StreamingReplica
 from kbpg.services.state_file import RESTORE_STATE
 
 pytestmark = pytest.mark.external
@@ -108,6 +110,20 @@ def test_the_copy_is_not_started_once_the_guard_has_resumed_patroni(cluster, mon
             run_restore(cluster)
     assert not any("pg_ctl stop" in argv[-1] for argv in host.journal)
     resume_and_check(cluster, RestorePhase.START_COPY)
+
+
+@pytest.mark.parametrize(("standbys", "is_suspended"), [(["db-3"], True), (["db-2", "db-3"], False)])
+def test_commits_do_not_wait_while_the_copy_replaces_the_only_standby(
+    cluster, monkeypatch, standbys, is_suspended
+):
+    replicas = tuple(StreamingReplica(name, "streaming", "quorum") for name in standbys)
+    status = cluster.status
+    monkeypatch.setattr(cluster, "status", lambda host: replace(status(host), replicas=replicas))
+    suspensions = []
+    cluster.simulate(restore, allow_single_copy=lambda *_: suspensions.append("db-3" in cluster.running))
+    with cluster.killed_at(RestorePhase.PAUSE_CLIENTS):
+        run_restore(cluster)
+    assert suspensions == ([True] if is_suspended else [])
 
 
 def test_the_guard_script_confirms_each_request_until_it_is_dismissed():

@@ -47,7 +47,7 @@ from kbpg.cluster.replica_drain import report_replica_sessions
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import request_restart
 from kbpg.cluster.shutdown import checkpoint
-from kbpg.cluster.single_copy import allow_single_copy
+from kbpg.cluster.single_copy import allow_single_copy, is_only_standby
 from kbpg.cluster.switchover import (
     resume_when_writable,
     wake_patroni_while_paused,
@@ -188,6 +188,8 @@ def _start_copy(runtime: Runtime, change: Cutover) -> None:
             stop_postgres(host, "fast", check=True)
         elif not has_placeholder(runtime, change.to):
             report_replica_sessions(runtime, change.to)
+            if is_only_standby(runtime, change.leaving, change.to):
+                allow_single_copy(runtime, change.leaving)
             stop_replica(runtime, change.to)
         call_agent(host, SwapInCopy(change.name, change.stamp))
     else:  # even a paused Patroni keeps trying to recover data that has crashed
