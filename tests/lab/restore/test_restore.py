@@ -1,10 +1,14 @@
 """Point-in-time recovery of the whole cluster: it serves the original or the restored data, and keeps the other."""
 
+import os
+import signal
+import subprocess
+import sys
 from contextlib import closing, contextmanager
 
 import pytest
 from tests.lab.backups import DATA, sampling, until
-from tests.lab.harness import DB, killed_on_exit
+from tests.lab.harness import DB, ENVIRONMENT, killed_on_exit
 from tests.lab.load import Load
 from tests.lab.snapshots import TABLESPACES
 
@@ -17,6 +21,15 @@ archiver=$(pgrep -f '^postgres: .*archiver'); kill -STOP $archiver
  sleep 8; kill -CONT $archiver) >/dev/null 2>&1 &
 """
 """The postmaster waits for its archiver, which is frozen until 8 s into the next shutdown."""
+SUSPENDING_KBPG = """
+import os, signal
+from kbpg.__main__ import main
+from kbpg.capabilities.backup.operations import restore
+
+restore.checkpoint = lambda *_: os.kill(os.getpid(), signal.SIGSTOP)
+main()
+"""
+"""Runs kbpg, which suspends itself once the copy is running."""
 
 
 def rotate_passwords(cluster):
@@ -105,6 +118,27 @@ def test_the_copy_of_a_killed_cutover_is_reused(cluster):
     cluster.json("backup", "check")
     cluster.json("restore", "--discard")
     assert cluster.data_directories() == {"pgdata"}
+
+
+def test_a_suspended_kbpg_does_not_stop_the_primary_after_the_guard_has_rolled_back(cluster):
+    table, target, primary = cluster.create_table(1), cluster.now(), cluster.leader()
+    cluster.insert(table, 2)
+    start_time = cluster.rest(primary)["postmaster_start_time"]
+    words = ["-i", str(cluster.inventory), "--yes", "restore", "--to", target]
+    argv = [sys.executable, "-c", SUSPENDING_KBPG, *words]
+    started = subprocess.Popen(argv, env=ENVIRONMENT, stderr=subprocess.PIPE, text=True)
+    with killed_on_exit(started) as process:
+        change = os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        assert change.si_code == os.CLD_STOPPED, process.communicate()
+        assert_served_without_kbpg(cluster, table, [1, 2])
+        process.send_signal(signal.SIGCONT)
+        _, errors = process.communicate(timeout=180)
+
+    assert process.returncode == 1, errors
+    assert "lost contact with the cutover guard" in " ".join(errors.split())
+    assert cluster.rest(primary)["postmaster_start_time"] == start_time
+    cluster.insert(table, 3)
+    cluster.assert_rows_on_every_node(table, [1, 2, 3])
 
 
 @contextmanager
