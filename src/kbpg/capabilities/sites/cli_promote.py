@@ -12,6 +12,7 @@ from kbpg.capabilities.sites.sessions import open_sites
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import IgnoreUnfinishedOption
+from kbpg.cli.single_copy import format_single_copy_warning
 from kbpg.common.errors import Refused
 from kbpg.common.wal import format_lsn
 from kbpg.credentials.model import NODE_SECRETS
@@ -47,10 +48,13 @@ def promote(
         if own.read_state().role == SiteRole.SOURCE:
             leader = own.await_writable()
         else:
-            _confirm_promotion(options, console, own, other, force=force, accept_loss=accept_loss)
+            _check_promotion(console, own, other, force=force, accept_loss=accept_loss)
+            if lone_leader := promotion.find_lone_leader(own):
+                console.log(format_single_copy_warning(own.runtime.context.inventory, lone_leader))
+            require_confirmation(options, console, f"promote site {own.name}?")
             console.show_spinner("promoting")
             mark_slots_lost(own.runtime, own.read()[0])
-            leader = promotion.promote(own, other, recovery)
+            leader = promotion.promote(own, other, recovery, lone_leader)
         recovery.finish()
         rejoin = f"when site {other.name} returns: {other.command('site', 'rejoin')}"
         inventory = own.runtime.context.inventory
@@ -74,15 +78,10 @@ def promote(
         )
 
 
-def _confirm_promotion(
-    options: Options,
-    console: Console,
-    own: SiteCluster,
-    other: SiteCluster,
-    *,
-    force: bool,
-    accept_loss: bool,
+def _check_promotion(
+    console: Console, own: SiteCluster, other: SiteCluster, *, force: bool, accept_loss: bool
 ) -> None:
+    """Print what would be lost. Raises `Refused`."""
     state = own.read_state()
     if state.rejoining:
         raise Refused(
@@ -116,4 +115,3 @@ def _confirm_promotion(
             f"cannot determine whether site {other.name} still accepts writes; nothing was changed",
             hint="power its db hosts off, or keep all clients from it; then add --force",
         )
-    require_confirmation(options, console, f"promote site {own.name}?")

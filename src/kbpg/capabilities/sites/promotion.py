@@ -6,9 +6,10 @@ from kbpg.capabilities.sites.cluster import SiteCluster, next_epoch
 from kbpg.capabilities.sites.replay import Replayed
 from kbpg.capabilities.sites.state import SiteReport
 from kbpg.cluster.replicas import recovery_state_fact
+from kbpg.cluster.single_copy import allow_single_copy
 from kbpg.common.errors import Refused
 from kbpg.operations.hooks import Recovery
-from kbpg.services.patroni import read_nodes
+from kbpg.services.patroni import read_node, read_nodes
 
 
 def require_no_writes(other: SiteCluster, own: SiteCluster) -> None:
@@ -55,13 +56,26 @@ def describe_loss(other: str, state: SiteReport, replayed: Replayed) -> list[str
     return lines
 
 
-def promote(own: SiteCluster, other: SiteCluster, recovery: Recovery) -> str:
-    """Return the new primary."""
+def find_lone_leader(own: SiteCluster) -> str | None:
+    """Return the standby leader, if no replica that could confirm its commits is streaming from it."""
+    leader, state = own.read()
+    context = own.runtime.context
+    if state.fenced or not context.inventory.has_synchronous_standby:  # a fenced site's nodes are stopped
+        return None
+    status = read_node(own.runtime, leader)
+    streaming = {each.name for each in status.replicas if each.state == "streaming"} if status else set()
+    return leader if streaming.isdisjoint(context.topology.promotable) else None
+
+
+def promote(own: SiteCluster, other: SiteCluster, recovery: Recovery, lone_leader: str | None = None) -> str:
+    """Return the new primary. With `lone_leader`, the user has agreed that it commits alone."""
     require_no_writes(other, own)  # the prompt has no time limit
     epoch = next_epoch(*own.reports().values(), own.read_state())
     if recovery.loss:
         require_stopped(other)
         own.record(overrides=epoch)
     recovery.begin()
+    if lone_leader:
+        allow_single_copy(own.runtime, lone_leader)
     own.make_source(epoch)
     return own.await_writable()
