@@ -7,6 +7,7 @@ import pytest
 from tests.lab.backups import PROXY, until
 from tests.lab.faults import psql
 from tests.lab.harness import DB, REST
+from tests.lab.hints import Terminal
 from tests.lab.migration import SCHEMA, TRACES, version, writable_hosts, writing
 
 from kbpg.drills.lab.images import choose_pgvector, ensure_base_images
@@ -55,12 +56,26 @@ def assert_changes_that_are_not_replicated_are_refused(cluster):
     cluster.sql("select lo_unlink(4242)")
 
 
+def continue_alone(cluster):
+    """Only two hosts serve clients during the upgrade, so commits wait after the loss of one."""
+    terminal = Terminal(cluster)
+
+    def commits_wait():
+        terminal.run("kbpg status", code=None)
+        return "commits wait for a replica" in terminal.output
+
+    until(commits_wait, 120, "a failover")
+    terminal.follow(r"kbpg failover --to \S+ --accept-loss", code=1)
+    terminal.add("--yes")
+
+
 def fail_over(cluster, clients, major):
     """A commit in progress could reach the other version but no replica, and kbpg would then refuse the cutover."""
     (primary,) = writable_hosts(cluster)
     with ExitStack() as stack:
         with clients.between_commits():
             stack.enter_context(cluster.powered_off(primary))
+        continue_alone(cluster)
         assert_serves(cluster, clients, major)
     state = f"curl -s -m 3 {cluster.curl(primary, REST, '/patroni')}; true"
     until(lambda: '"replication_state": "streaming"' in cluster.sh(primary, state), 90, "the node to rejoin")

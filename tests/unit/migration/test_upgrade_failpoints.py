@@ -58,6 +58,11 @@ def cluster(monkeypatch):
     return UpgradeSimulation(monkeypatch)
 
 
+def test_the_confirmation_warns_that_commits_wait_while_one_of_two_hosts_is_down(cluster, capsys):
+    cluster.upgrade(LIVE)
+    assert "commits wait while either is down" in " ".join(capsys.readouterr().err.split())
+
+
 def assert_united(cluster, major):
     cluster.assert_serves(major)
     assert set(cluster.data.values()) == {cluster.inventory_version} == {major}

@@ -259,7 +259,15 @@ def _announce(inventory: Inventory, state: Upgrade, first: str) -> list[Line]:
         Line(f"{first} becomes the primary of PostgreSQL {state.new.major}"),
         Line(how),
         *[_single_copy_warning(state.new.major, first)] * alone,
+        *_two_voters_warning(inventory),
     ]
+
+
+def _two_voters_warning(inventory: Inventory) -> list[Line]:
+    if inventory.cluster.synchronous != "strict" or len(inventory.topology.voters) > 3:
+        return []
+    text = "warning: until you finish or undo the upgrade, two hosts serve clients: commits wait while either is down"
+    return [Line(text, Style.WARNING)]
 
 
 def _run_upgrade(
