@@ -97,6 +97,16 @@ def a_request_that_nobody_awaits_is_cancelled(cluster):
 # --- Elections ---
 
 
+def a_standby_starts_with_commits_that_wait(cluster):
+    """A reload may come too late for the checkpointer."""
+    primary = cluster.primary()
+    primary.request("/config", "PATCH", body={"synchronous_mode": "quorum"})
+    replica = cluster.node("b").start()
+    replica.wait_for_streaming()
+    until(lambda: replica.query("show synchronous_standby_names"))
+    return 'parameter "synchronous_standby_names" changed' not in replica.log
+
+
 def add_rival(cluster, *, received, replayed):
     xlog = {"received_location": received, "replayed_location": replayed}
     url = cluster.answer_with({"state": "running", "role": "replica", "xlog": xlog})
@@ -271,6 +281,7 @@ SCENARIOS = {
     "Ha._get_node_to_follow": a_current_replica_streams_the_last_wal,
     "Rewind.pg_rewind": data_is_replaced_after_a_failed_rewind,
     "Ha._handle_rewind_or_reinitialize": a_rewind_waits_for_disk_space,
+    "Postgresql.follow": a_standby_starts_with_commits_that_wait,
     "Ha.recover": a_partly_rewound_replica_is_cloned,
     "Postgresql.start": a_restart_does_not_start_partly_rewound_data,
     "RestApiHandler.get_postgresql_status": a_lock_does_not_delay_the_health_check,

@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import time
+from contextlib import closing
 
 import pytest
 from tests.patroni.local_cluster import local_cluster, until
@@ -103,6 +104,31 @@ def test_a_restarted_replica_does_not_vote_before_it_has_replayed_its_wal(cluste
     current.start()
     until(lambda: current.read("/patroni").get("xlog"))
     assert not is_promoted(behind.start())
+
+
+def test_commits_wait_after_a_promotion_although_the_checkpointer_is_busy(nodes):
+    """These standbys were started before synchronous mode was turned on."""
+    primary, candidate, other = nodes
+    until(lambda: candidate.query("show synchronous_standby_names"))
+    candidate.query("checkpoint")
+    checkpointer = candidate.query("select pid from pg_stat_activity where backend_type = 'checkpointer'")
+    os.kill(checkpointer, signal.SIGSTOP)
+    try:
+        primary.request("/switchover", "POST", body={"leader": "a", "candidate": "b"})
+        candidate.wait_for_primary()
+        for each in (primary, other):
+            each.wait_for_streaming()
+        receivers = [stop_receiving(each) for each in (primary, other)]
+        with closing(candidate.connect()) as client:
+            client.pgconn.send_query(b"create table unconfirmed ()")
+            waits = "select count(*) from pg_stat_activity where wait_event = 'SyncRep'"
+            until(lambda: candidate.query(waits) or candidate.query("select to_regclass('unconfirmed')"))
+            is_waiting = bool(candidate.query(waits))
+        for pid in receivers:
+            os.kill(pid, signal.SIGCONT)
+    finally:
+        os.kill(checkpointer, signal.SIGCONT)
+    assert is_waiting
 
 
 def test_strict_mode_returns_when_a_replica_follows(cluster):

@@ -9,7 +9,7 @@ from kbpg.on_host import checkpointer, node, own_sessions
 from kbpg.services.agent_zip import build_agent_zip
 
 NODE_ZIP = "node.zip"
-NODE_REVISION = 8
+NODE_REVISION = 9
 """A changed package is always installed, but only a new revision restarts Patroni.
 tests/unit/services/test_script_revisions.py fails until each edit has been classified."""
 GUARD = "guard"

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from kbpg.on_host.node import first_primary, startup, verify_periodically
+from kbpg.on_host.node import commit_wait, first_primary, startup, verify_periodically
 from kbpg.on_host.node.adapter.node import STANDBY_LEADER, WRITABLE_ROLES, Node
 from kbpg.on_host.node.election import Election
 from kbpg.on_host.node.failover_request import FailoverRequests
@@ -50,6 +50,7 @@ class Extension:
         if was_chosen:
             first_primary.remove_used_choice(self.node)
         self.suspension.end_if_due()
+        commit_wait.prepare_running_standby(self.node)
         return message
 
     def publish_status(self, patroni_publishes: Callable[[], bool]) -> bool:

@@ -6,13 +6,15 @@ import json
 import socket
 import ssl
 from collections.abc import Callable
+from typing import Any
 
 from patroni.__main__ import Patroni
 from patroni.api import RestApiHandler, RestApiServer, check_access
 from patroni.dcs import Cluster, Leader, Member, RemoteMember
 from patroni.ha import Ha, _MemberStatus
+from patroni.postgresql import Postgresql
 
-from kbpg.on_host.node import rest
+from kbpg.on_host.node import commit_wait, rest
 from kbpg.on_host.node.adapter.features import Features
 from kbpg.on_host.node.adapter.node import Document, Node
 from kbpg.on_host.node.adapter.patching import HookSet
@@ -111,6 +113,14 @@ def get_node_to_follow(
     if source and cluster.is_unlocked():
         return RemoteMember(source.name, {"conn_url": source.connection_url, "no_replication_slot": True})
     return original(cluster)
+
+
+@HOOKS.replaces(Postgresql, Postgresql.follow)
+def follow(
+    _: Postgresql, original: Callable[..., bool | None], *arguments: Any, **options: Any
+) -> bool | None:
+    commit_wait.prepare_standby(process.extension.node)
+    return original(*arguments, **options)
 
 
 @HOOKS.replaces(Ha, Ha.enforce_primary_role)

@@ -109,6 +109,10 @@ class Postgres:
             cursor.execute(text.encode(), parameters or None)
             return cursor.fetchall() if cursor.description else []
 
+    def set_synchronous_standby_names(self, names: str) -> None:
+        """A running server is reloaded if that is a change."""
+        self._server.config.set_synchronous_standby_names(names)
+
     def shut_down(self) -> None:
         self._server.stop("fast", checkpoint=False)
 
