@@ -2,13 +2,17 @@
 
 from kbpg.cluster.patroni_change import patch_dynamic_config
 from kbpg.engine.model import Runtime
-from kbpg.services.patroni import STRICT_SUSPENDED, SYNCHRONOUS_STATES, read_node
+from kbpg.services.patroni import STRICT_SUSPENDED, SYNCHRONOUS_STATES, NodeFact, streaming_replicas
 
 
 def is_only_standby(runtime: Runtime, primary: str, replica: str) -> bool:
-    status = read_node(runtime, primary)
-    replicas = status.replicas if status else ()
-    return [each.name for each in replicas if each.sync_state in SYNCHRONOUS_STATES] == [replica]
+    context = runtime.context
+    node = NodeFact(context.inventory.ports.patroni)
+    facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
+    if facts.get_or_none(node, primary) is None:
+        return False
+    replicas = streaming_replicas(facts, node, primary, context.db_names)
+    return [name for name, each in replicas.items() if each.sync_state in SYNCHRONOUS_STATES] == [replica]
 
 
 def allow_single_copy(runtime: Runtime, host: str) -> None:

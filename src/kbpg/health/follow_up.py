@@ -32,8 +32,10 @@ from kbpg.steps.resources.preflight.data import has_unrecorded_data
 def follow_up_queries(context: Context, facts: Facts) -> FactsByHost:
     """Return those of a diagnosis."""
     on_primaries: dict[str, list[Fact[object]]] = {}
+    is_paused = False
     for name in context.db_names:
         node = facts.get_or_none(NodeFact(context.inventory.ports.patroni), name)
+        is_paused |= bool(node and node.paused)
         if node and node.is_primary:
             relations = [relation_query(context, facts, name, page) for page in logged_pages(context, facts)]
             on_primaries[name] = [*filter(None, relations), *unlisted_index_queries(context, facts, name)]
@@ -42,7 +44,7 @@ def follow_up_queries(context: Context, facts: Facts) -> FactsByHost:
         page_queries(context, facts),
         _skipped_collation_queries(context, facts),
         _adoption_queries(context, facts),
-        {} if on_primaries else _outage_queries(context, facts),
+        _outage_queries(context, facts) if is_paused or not on_primaries else {},
         _full_pool_queries(context, facts),
         _starting_replica_queries(context, facts, primaries=on_primaries),
         *(_replica_wal_queries(context, facts, name, on_primaries) for name in context.db_names),

@@ -27,6 +27,7 @@ from kbpg.health.check import HOST_FAULT
 from kbpg.health.diagnose import Diagnosis
 from kbpg.health.finding import Action, Finding, Repair, Severity, step_repair
 from kbpg.operations.etcd_space import reclaim_space
+from kbpg.operations.failover import require_may_resume
 from kbpg.operations.file_repair import restore_base_conf, rewrite_state_file, set_slot_aside
 from kbpg.operations.patroni_pause import resume
 from kbpg.operations.raft import reset_raft_log
@@ -236,6 +237,7 @@ def _has_pending_restart(runtime: Runtime, host: str) -> bool:
 
 
 def _resume_patroni(bench: RepairContext, repair: Repair) -> str:
+    require_may_resume(bench.runtime)
     resume(bench.runtime)
     return "turned off Patroni's maintenance mode"
 

@@ -4,7 +4,7 @@ import http.client
 from collections.abc import Collection
 
 from kbpg.cluster.node_progress import poll_while_advancing
-from kbpg.cluster.outage.permit import Permit, Promote, Resume
+from kbpg.cluster.outage.permit import Denial, Permit, Promote, Resume, authorize
 from kbpg.cluster.outage.reader import read_outage
 from kbpg.cluster.outage.refusals import require_permit
 from kbpg.cluster.outage.state import Outage
@@ -47,7 +47,8 @@ def _await_lock_expiry(runtime: Runtime) -> None:
 def require_may_resume(runtime: Runtime, given_up: Collection[str] = ()) -> Permit:
     """Raise `Refused` if Patroni could then discard commits, or promote a second primary."""
     outage = read_outage(runtime)
-    if outage.is_paused and not outage.primaries:
+    has_doubt = not outage.primaries or isinstance(authorize(outage, Resume()), Denial)
+    if outage.is_paused and has_doubt:
         outage = read_failover_state(runtime)
     return require_permit(outage, Resume(), given_up)
 

@@ -54,9 +54,10 @@ def test_no_replica_is_promoted_while_the_proxies_reach_the_primary(cluster, sto
 
         power("kill", primary)
         cluster.until(lambda: "power it off" not in remedy(cluster), 90, "the proxies lose the primary")
-        assert re.fullmatch(r"kbpg .*resume", remedy(cluster))
-        terminal.run(remedy(cluster))
-        cluster.until(lambda: "primary" in [role(cluster, host) for host in replicas], 90, "an election")
+        terminal.run("kbpg resume", code=1)  # it looks the same as a primary that nothing reaches
+        last_resort = re.fullmatch(rf".* power {primary} off, .*: (kbpg .* --accept-loss)", remedy(cluster))
+        terminal.run(f"{last_resort[1]} --yes")
+        terminal.run("kbpg resume")
 
     power("start", primary)
     cluster.sh(primary, "until test -s /run/sshd.pid; do sleep 0.1; done", timeout=180)

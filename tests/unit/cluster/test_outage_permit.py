@@ -74,7 +74,7 @@ class State(Enum):
     HIDDEN = auto()
     """A primary that kbpg cannot reach, but the replicas can."""
     HIDDEN_FROM_REPLICAS = auto()
-    """A primary that only the proxies reach."""
+    """A primary that only the proxies reach, or nothing at all."""
 
 
 HUNG = (State.HUNG, State.HUNG_WITHOUT_LOGIN)
@@ -102,6 +102,7 @@ class World:
     is_paused: bool
     is_raft: bool
     sees_proxies: bool
+    """Whether a proxy that kbpg can query also reaches the hidden hosts."""
 
     def in_state(self, *states):
         return [each for each in self.hosts if each.state in states]
@@ -114,6 +115,14 @@ class World:
             return []
         replicas = self.in_state(State.REPLICA)
         return [each for each in replicas if each.wal.timeline == primary.wal.timeline]
+
+    def replaced_hosts(self):
+        """Return those that a running primary and a majority have left behind on an older timeline.
+
+        That promotion gave them up, which needed its own permit.
+        """
+        followed = [each for each in self.in_state(State.PRIMARY) if self.followers_of(each)]
+        return {each for each in self.hosts for new in followed if each.wal.timeline < new.wal.timeline}
 
     def is_possible(self):
         """A hidden primary that nothing reveals has demoted itself, unless Patroni is paused."""
@@ -153,7 +162,6 @@ class World:
             followers=tuple(followers),
             is_locked=is_locked,
             is_paused=self.is_paused,
-            unchecked_proxies=() if self.sees_proxies else ("px-1",),
         )
 
     def _observe_node(self, host, reads_disks):
@@ -229,7 +237,7 @@ def actions(world):
         yield from map(ChooseFirstPrimary, (False, True))
     if len(world.in_state(*WRITABLE)) == len(world.in_state(State.PRIMARY, State.HUNG)) or world.sees_proxies:
         yield from map(KeepPrimary, NAMES)
-    if world.is_paused and not is_outdated_beyond_detection(world):
+    if world.is_paused:
         yield Resume()
 
 
@@ -238,30 +246,14 @@ def can_fence(world, primary):
     return world.in_state(*WRITABLE) == [primary]
 
 
-def is_outdated_beyond_detection(world):
-    """A resume leaves a running primary alone. Refusing it for every host that is down would disable failover."""
-    if len(world.in_state(State.PRIMARY)) != 1:
-        return False
-    (primary,) = world.in_state(State.PRIMARY)
-    if any(each.wal.timeline > primary.wal.timeline for each in world.in_state(State.REPLICA)):
-        return False
-    has_lost_commits = any(not set(each.wal.commits) <= set(primary.wal.commits) for each in world.hosts)
-    has_unseen_rival = world.in_state(State.HUNG_WITHOUT_LOGIN) or (
-        world.in_state(*HIDDEN) and not world.sees_proxies
-    )
-    return has_lost_commits or has_unseen_rival
-
-
 def check_outcome(world, action, permit, given_up):
     assert set(permit.at_risk) <= set(given_up), (action, world)
+    replaced = world.replaced_hosts() if isinstance(action, Resume | ChooseFirstPrimary) else set()
     for primaries in world.primaries_after(action, permit):
-        assert len(primaries) == 1, (action, permit, world)
-        (primary,) = primaries
-        losing = {each.name for each in world.hosts if not set(each.wal.commits) <= set(primary.wal.commits)}
-        if primary.state is State.PRIMARY and world.followers_of(primary):
-            # A majority left the older timeline before this action, and those commits with it
-            losing -= {each.name for each in world.in_state(State.UNMOUNTED) if each.rank < primary.rank}
-        assert losing <= set(permit.at_risk), (action, permit, world)
+        assert len(primaries - replaced) == 1, (action, permit, world)
+        (primary,) = primaries - replaced
+        losing = {each for each in world.hosts if not set(each.wal.commits) <= set(primary.wal.commits)}
+        assert {each.name for each in losing - replaced} <= set(permit.at_risk), (action, permit, world)
 
 
 @pytest.mark.slow

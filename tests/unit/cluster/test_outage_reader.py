@@ -277,13 +277,6 @@ def test_a_failed_health_check_may_reveal_a_host_too(cluster, check, is_running,
     assert (bool(outage.answering_hosts), outage.has_primary_out_of_reach) == (is_running, is_primary)
 
 
-def test_a_proxy_that_is_not_connected_or_has_no_statistics_is_unchecked(cluster):
-    assert cluster.read().unchecked_proxies == ()
-    cluster.disconnect("px-1")
-    cluster.answers["px-2"].clear()
-    assert cluster.read().unchecked_proxies == ("px-1", "px-2")
-
-
 def test_a_host_that_kbpg_can_stop_is_not_out_of_reach(cluster):
     cluster.hang_patroni("db-1")
     cluster.report_up("px-1", "db-1")

@@ -14,10 +14,12 @@ from tests.unit.health.test_health_findings import (
     two_leaders,
 )
 
+from kbpg.cluster.outage.reader import replication_role_facts
 from kbpg.engine.model import Impact
 from kbpg.health.check import RESTART_RISK
 from kbpg.health.checks.remedies import format_psql_command
 from kbpg.health.finding import Action, Finding, Severity
+from kbpg.health.follow_up import follow_up_queries
 from kbpg.services.docker import LABEL_SPEC
 
 RUNNING_OUT = "FATAL:  could not connect to the primary server: password authentication failed for user"
@@ -85,6 +87,38 @@ def test_remedy_for_no_primary_in_maintenance_mode_is_resume() -> None:
     finding = one(scenario, "no-leader")
     assert finding.seen.endswith("Patroni is in maintenance mode, so there is no automatic failover")
     assert finding.remedy == "kbpg resume"
+
+
+def test_no_finding_advises_a_resume_that_needs_consent() -> None:
+    scenario = Scenario()
+    paused(scenario)
+    scenario.unreachable("db-1")
+    for name in ("db-2", "db-3"):
+        scenario.change(name, scenario.ask.node, receiving=False)
+    finding = one(scenario, "patroni-paused")
+    assert finding.repair is None
+    assert finding.remedy == one(scenario, "no-leader").remedy
+    assert "resume" not in finding.remedy
+
+
+def test_no_finding_advises_a_resume_that_needs_consent() -> None:
+    scenario = Scenario()
+    paused(scenario)
+    scenario.off("db-1")
+    finding = one(scenario, "patroni-paused")
+    assert finding.repair is None
+    assert finding.remedy == one(scenario, "no-leader").remedy
+    assert "resume" not in finding.remedy
+
+
+def test_a_resume_is_advised_without_one_replica_if_the_other_follows_the_primary() -> None:
+    scenario = Scenario()
+    paused(scenario)
+    scenario.off("db-3")
+    _, sender = replication_role_facts(scenario.context)
+    assert sender in follow_up_queries(scenario.context, scenario.snapshot().facts)["db-2"]
+    scenario.report("db-2", sender, ((str(scenario.context.inventory.host("db-1").address),),))
+    assert one(scenario, "patroni-paused").remedy == "kbpg resume"
 
 
 def test_remedy_for_stopped_postgresql_in_maintenance_mode_is_resume() -> None:

@@ -1,13 +1,15 @@
 """In a pause, nothing demotes a primary or elects one. What `resume` and `failover` may do then."""
 
 import pytest
-from tests.fakes.outage_hosts import EMPTY, OutageHosts
+from tests.fakes.outage_hosts import EMPTY, UNMOUNTED, OutageHosts
 from tests.fakes.small_cluster import DATABASES
 
 from kbpg.cluster.outage.permit import Promote, authorize
 from kbpg.cluster.outage.state import WalPosition
-from kbpg.cluster.outage.verdict import decide
+from kbpg.cluster.outage.verdict import decide, describe_nodes
 from kbpg.common.errors import Refused
+from kbpg.health.finding import Action, Repair
+from kbpg.health.repair import RepairContext, perform_repair
 from kbpg.operations import failover
 
 ALL_CONFIRM = ("db-1 db-2 db-3", 1, "db-2", "db-3")
@@ -36,7 +38,8 @@ def advice(cluster):
 
 
 def test_resume_is_advised_if_the_replicas_have_every_commit(cluster):
-    cluster.disconnect("db-1")
+    cluster.stop_patroni("db-1")
+    cluster.set_positions({"db-1": UNMOUNTED})
     cluster.report_sync(*ALL_CONFIRM)
     assert (advice(cluster), refusal(cluster)) == ("kbpg resume", None)
 
@@ -93,11 +96,12 @@ def test_so_does_one_that_has_lost_the_lock(cluster):
     assert "power it off" in advice(cluster)
 
 
-def test_a_proxy_that_was_not_checked_may_have_a_primary(cluster):
-    cluster.disconnect("db-1", "px-2")
+def test_a_host_that_nothing_reaches_may_still_be_the_primary(cluster):
+    cluster.disconnect("db-1")
     cluster.report_sync(*ALL_CONFIRM)
     assert refusal(cluster) == "db-1 may have commits that the other nodes lack"
     assert "power db-1 off" in advice(cluster)
+    assert describe_nodes(cluster.read())[-1].startswith("db-1 may be running as a primary")
     assert authorize(cluster.read(), Promote("db-2"), ["db-1"]).node == "db-2"
     for name in ("db-2", "db-3"):
         cluster.set_status(name, paused=False)
@@ -110,10 +114,32 @@ def test_a_primary_whose_patroni_hangs_would_get_a_rival(cluster):
     assert refusal(cluster) == "db-1 accepts writes, but its Patroni is not responding"
 
 
-def test_with_a_primary_only_a_rival_prevents_the_resume(cluster):
+def test_the_repair_needs_the_same_permit(cluster):
+    cluster.disconnect("db-1")
+    resume = Repair(Action.RESUME_PATRONI, "cluster", "resume")
+    with pytest.raises(Refused, match="db-1 may have commits"):
+        perform_repair(RepairContext(cluster.runtime(), None, ()), resume)
+
+
+@pytest.mark.parametrize(
+    ("on_disk", "message"),
+    [
+        (WalPosition(4, 400, "7"), None),
+        (WalPosition(5, 400, "7"), "db-1 may have commits that db-2 lacks"),
+        (EMPTY, "db-1 may have commits that db-2 lacks"),
+    ],
+)
+def test_a_primary_that_no_replica_follows_may_have_been_replaced(cluster, on_disk, message):
     cluster.set_status("db-2", role="primary")
+    cluster.stop_patroni("db-1")
+    cluster.set_positions({"db-1": on_disk})
+    assert refusal(cluster) == message
+
+
+def test_with_a_primary_that_a_majority_follows_only_a_rival_prevents_the_resume(cluster):
+    cluster.set_status("db-2", role="primary")
+    cluster.stream("db-3", str(cluster.context.inventory.host("db-2").address))
     cluster.disconnect("db-1", "px-2")
-    cluster.set_positions({"db-3": EMPTY})
     cluster.report_up("px-1", "db-1")
     assert refusal(cluster) is None
     cluster.report_up("px-1", "db-1", backend="primary")

@@ -31,10 +31,18 @@ def test_a_failover_to_the_last_reachable_node_leaves_one():
     ("states", "expected"),
     [({"db-2": "quorum", "db-3": "async"}, True), ({"db-2": "quorum", "db-3": "quorum"}, False), ({}, False)],
 )
-def test_a_reinit_leaves_one_node_only_if_it_takes_the_last_standby(monkeypatch, states, expected):
-    replicas = [StreamingReplica(name, "streaming", state) for name, state in states.items()]
-    monkeypatch.setattr(single_copy, "read_node", lambda *_: Mock(replicas=replicas))
-    assert single_copy.is_only_standby(Mock(), "db-1", "db-2") is expected
+def test_a_reinit_leaves_one_node_only_if_it_takes_the_last_standby(states, expected):
+    hosts = OutageHosts()
+    replicas = tuple(StreamingReplica(name, "streaming", state) for name, state in states.items())
+    hosts.set_status("db-1", role="primary", replicas=replicas)
+    assert single_copy.is_only_standby(hosts.runtime(), "db-1", "db-2") is expected
+
+
+def test_the_last_standby_may_still_run_under_its_former_name():
+    hosts = OutageHosts()
+    hosts.set_status("db-1", role="primary", replicas=(StreamingReplica("former", "streaming", "quorum"),))
+    hosts.set_status("db-2", name="former")
+    assert single_copy.is_only_standby(hosts.runtime(), "db-1", "db-2")
 
 
 @pytest.mark.parametrize(

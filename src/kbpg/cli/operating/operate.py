@@ -288,7 +288,7 @@ def format_data_loss(outage: Outage, permit: Permit) -> list[Line]:
         lines.append(Line(f"no data loss: {reason}", Style.GOOD))
     elif not lines:
         lines.append(Line(f"no data loss: no node has more WAL than {candidate.name}", Style.GOOD))
-    if outage.is_paused and (names := ", ".join(n.name for n in outage.voters if n.is_out_of_reach)):
+    if names := ", ".join(node.name for node in outage.possible_paused_primaries):
         risk = f"{names} must stay powered off until kbpg resume: a paused Patroni demotes no primary"
         lines.append(Line(risk, Style.WARNING))
     if outage.is_paused and not permit.at_risk:

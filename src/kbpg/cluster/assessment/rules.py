@@ -68,7 +68,8 @@ def _primary_problems(state: ClusterState) -> Iterable[Problem]:
 
 def _patroni_problems(state: ClusterState) -> Iterable[Problem]:
     if state.paused:
-        detail = "no automatic failover in maintenance mode; run kbpg resume"
+        command = "resume" if state.primary_member else "diagnose"
+        detail = f"no automatic failover in maintenance mode; run kbpg {command}"
         yield Problem(PATRONI_PAUSED, CLUSTER, "Patroni is paused", detail)
     leader = state.primary_member
     for name, seen in state.primary_seen_by.items():

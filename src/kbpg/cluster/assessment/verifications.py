@@ -91,6 +91,8 @@ def _summarize(health: Assessment, promise: Promise) -> PromiseStatus:
     causes = [each for each in health.of_kind(*_BROKEN_BY.get(promise, ())) if each.host not in spare]
     if health.state.leader is None and any(member.is_unresponsive for member in health.state.members):
         causes = [each for each in causes if each.kind is not rules.NO_PRIMARY]  # it may be that node
+    if promise is Promise.WRITES and health.state.commits_blocked:
+        causes += health.of_kind(rules.NO_SYNCHRONOUS_STANDBY)
     if problems := [*health.of_kind(BROKEN[promise]), *causes]:
         return PromiseStatus(Outcome.FAILED, detail=str(problems[0]))
     results = [each for each in health.verifications if each.promise is promise]

@@ -83,6 +83,9 @@ class Denial:
     at_risk: tuple[str, ...] = ()
 
 
+_DISKS_NOT_READ = Denial(Reason.DISKS_NOT_READ, "the WAL on the nodes' disks has not been compared")
+
+
 def authorize(outage: Outage, action: Action, given_up: Collection[str] = ()) -> Permit | Denial:
     """`given_up` is the user's consent: the nodes whose commits may be lost. Those out of reach must be off."""
     match action:
@@ -117,8 +120,8 @@ def _promote(outage: Outage, action: Promote, given_up: Collection[str]) -> Perm
     candidate = outage.node(action.node)
     if not candidate.is_candidate:
         return Denial(Reason.NO_CANDIDATE, candidate.problem or "it cannot become the primary")
-    unchecked = [node for node in _unchecked_primaries(outage) if node.name != action.fenced]
-    at_risk = _names([*_at_risk_if_promoted(outage, candidate), *unchecked])
+    rivals = [node for node in outage.possible_paused_primaries if node.name != action.fenced]
+    at_risk = _names([*_at_risk_if_promoted(outage, candidate), *rivals])
     return _with_consent(Permit((candidate.name,), at_risk), given_up, f"{candidate.name} lacks")
 
 
@@ -145,13 +148,21 @@ def _resume(outage: Outage, given_up: Collection[str]) -> Permit | Denial:
         return Permit(voters)
     primary = outage.managed_primary
     if primary and not (outage.has_primary_out_of_reach or _unresponsive_primary(outage)):
-        later = _on_later_timeline(outage, primary)
-        at_risk = _names([*later, *outage.unread_voters]) if later else ()
-        return _with_consent(Permit((primary.name,), at_risk), given_up, f"{primary.name} lacks")
+        return _resume_with_primary(outage, primary, given_up)
     if denial := find_hidden_primary(outage) or _several_clusters(outage):
         return denial
-    at_risk = _names([*_at_risk_in_election(outage), *_unchecked_primaries(outage)])
+    at_risk = _names([*_at_risk_in_election(outage), *outage.possible_paused_primaries])
     return _with_consent(Permit(voters, at_risk), given_up, "the other nodes lack")
+
+
+def _resume_with_primary(outage: Outage, primary: Node, given_up: Collection[str]) -> Permit | Denial:
+    """Patroni then rewinds every node that has diverged from it."""
+    if _is_followed_by_majority(outage, primary):
+        return Permit((primary.name,))
+    at_risk = _names(_at_risk_if_kept(outage, primary))
+    if denial := _missing_consent(at_risk, given_up, f"{primary.name} lacks"):
+        return denial
+    return Permit((primary.name,), at_risk) if outage.has_read_disks else _DISKS_NOT_READ
 
 
 def _choose_first_primary(
@@ -174,7 +185,7 @@ def _choose_first_primary(
     if denial := _missing_consent(at_risk, given_up, "the other nodes lack"):
         return denial
     if chosen is None or not outage.has_read_disks:
-        return Denial(Reason.DISKS_NOT_READ, "the WAL on the nodes' disks has not been compared")
+        return _DISKS_NOT_READ
     return Permit((chosen.name,), at_risk)
 
 
@@ -271,21 +282,18 @@ def _at_risk_if_first(outage: Outage, chosen: Node | None) -> list[Node]:
 
 
 def _at_risk_if_kept(outage: Outage, primary: Node) -> list[Node]:
-    """A running primary has every commit unless it has been replaced, which a majority that follows it rules out."""
-    following = [node for node in outage.voters if node is primary or node.name in outage.followers]
     unknown = [node for node in outage.voters if node.may_hide_commits and node is not primary]
-    if 2 * len(following) > len(outage.voters):
+    if _is_followed_by_majority(outage, primary):
         unknown = [node for node in unknown if node.is_out_of_reach]
     if not outage.has_read_disks:
         return [*unknown, *_on_later_timeline(outage, primary)]
     return [*unknown, *_on_other_timeline(_diverged_from(outage, primary), primary)]
 
 
-def _unchecked_primaries(outage: Outage) -> list[Node]:
-    """In a pause, nothing demotes a primary that has lost the lock. Only the proxies may still see it."""
-    if not (outage.is_paused and outage.unchecked_proxies):
-        return []
-    return [node for node in outage.voters if node.is_out_of_reach]
+def _is_followed_by_majority(outage: Outage, primary: Node) -> bool:
+    """Then it has not been replaced. What only older timelines have was given up when it was promoted."""
+    following = [node for node in outage.voters if node is primary or node.name in outage.followers]
+    return 2 * len(following) > len(outage.voters) and not _on_later_timeline(outage, primary)
 
 
 def _diverged_from(outage: Outage, own: Node) -> list[Node]:

@@ -134,7 +134,6 @@ class OutageReader:
             chosen=(self._loss.chosen or None) if self._loss else None,
             lost_members=tuple(name for name in other_voters if name in self._unreachable),
             reaches_all_proxies=self._unreachable.isdisjoint(context.proxy_names),
-            unchecked_proxies=tuple(name for name in context.proxy_names if name not in self._routes),
             has_backups=context.inventory.backup is not None,
         )
 

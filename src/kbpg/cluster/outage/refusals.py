@@ -42,7 +42,7 @@ def require_permit(outage: Outage, action: Action, given_up: Collection[str] = (
             hint = "proceed with --accept-loss" if decision.at_risk else "kbpg diagnose"
             raise Refused(f"cannot fence {action.primary}: {decision.cause}", hint=hint)
         case Resume():
-            raise refusal(outage, f"cannot resume: {decision.cause}", _instead_of_resume(outage, decision))
+            raise refusal(outage, f"cannot resume: {decision.cause}", instead_of_resume(outage, decision))
         case ChooseFirstPrimary():
             verdict = _instead_of_choice(outage, action, decision, given_up)
             raise refusal(outage, f"cannot choose the primary: {decision.cause}", verdict)
@@ -80,7 +80,7 @@ def _hint_for_running_primary(outage: Outage, host: str) -> str:
     return "kbpg status" if host in outage.primaries else f"kbpg switchover --to {host}"
 
 
-def _instead_of_resume(outage: Outage, denial: Denial) -> Verdict:
+def instead_of_resume(outage: Outage, denial: Denial) -> Verdict:
     if denial.reason is not Reason.NEEDS_CONSENT:
         return by_hand_after(outage, denial)
     return with_resume(outage, Verdict(denial.cause)) if outage.primaries else decide(outage)

@@ -162,8 +162,6 @@ class Outage:
     lost_members: tuple[str, ...] = ()
     """Unreachable hosts that vote in the store, but are not among the voters of `nodes`, as during an upgrade."""
     reaches_all_proxies: bool = True
-    unchecked_proxies: tuple[str, ...] = ()
-    """Those whose HAProxy has not reported which nodes it sends clients to."""
     has_backups: bool = False
 
     @property
@@ -199,6 +197,11 @@ class Outage:
         """The only primary, if its Patroni responds."""
         nodes = [self.node(name) for name in self.primaries]
         return nodes[0] if len(nodes) == 1 and nodes[0].service is Service.RUNNING else None
+
+    @property
+    def possible_paused_primaries(self) -> list[Node]:
+        """A paused Patroni does not demote a primary that is cut off, and such a host looks like one that is off."""
+        return [node for node in self.voters if self.is_paused and node.is_out_of_reach]
 
     @property
     def best_candidate(self) -> Node | None:

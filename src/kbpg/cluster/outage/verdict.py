@@ -237,8 +237,8 @@ def _with_accepted_loss(
         return verdict
     nodes = [outage.node(name) for name in decision.at_risk]
     cost = f"give up the commits that only {_names(nodes)} may have"
-    if outage.is_paused and (out_of_reach := [node for node in nodes if node.is_out_of_reach]):
-        cost = f"power {_names(out_of_reach)} off, and {cost}"
+    if rivals := outage.possible_paused_primaries:
+        cost = f"power {_names(rivals)} off, and {cost}"
     return replace(
         verdict,
         by_hand=verdict.by_hand or _recovery_steps(outage, nodes, chosen),
@@ -368,6 +368,8 @@ def _are(nodes: Sequence[Node]) -> str:
 def describe_nodes(outage: Outage) -> list[str]:
     """Return the evidence for a verdict, with the commands that mount missing volumes."""
     lines = [str(node) for node in outage.nodes]
+    if rivals := outage.possible_paused_primaries:
+        lines.append(f"{_names(rivals)} may be running as a primary, which a paused Patroni does not demote")
     for node in outage.nodes:
         if node.mount_command:
             lines.append(f"{node.name}: unlock the volume if it is encrypted, and mount it:")

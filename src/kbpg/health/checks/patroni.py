@@ -2,8 +2,11 @@
 
 import re
 from collections.abc import Iterable
+from dataclasses import replace
 
 from kbpg.cluster.assessment import rules
+from kbpg.cluster.outage.permit import Permit, Reason, Resume, authorize
+from kbpg.cluster.outage.refusals import instead_of_resume
 from kbpg.engine.model import CLUSTER
 from kbpg.engine.transport.sql import AUTHENTICATION_FAILED
 from kbpg.health.check import (
@@ -135,7 +138,7 @@ def check_postgres_running(snapshot: Snapshot) -> Iterable[Observation]:
             f"Patroni reports `{node.state}`"
             + (" and is in maintenance mode, so it will not start PostgreSQL" if node.paused else ""),
             last_log_lines(snapshot, host, PATRONI),
-            "{kbpg} resume" if node.paused else "",
+            (snapshot.way_out or "{kbpg} resume") if node.paused else "",
             severity=Severity.WARNING if "starting" in node.state else None,
         )
 
@@ -257,31 +260,27 @@ PATRONI_CHECKS = (
 
 
 def check_maintenance_mode(snapshot: Snapshot) -> Iterable[Observation]:
-    """Report that automatic failover is off. With two primaries, no automatic repair is offered."""
+    """Report that automatic failover is off. The repair is offered only if it may be permitted."""
     if not snapshot.health.of_kind(rules.PATRONI_PAUSED):
         return
-    nodes = paused_nodes(snapshot)
-    two = snapshot.health.of_kind(rules.SPLIT_BRAIN)
+    evidence = [f"reported by {', '.join(paused_nodes(snapshot))}"]
     configs = snapshot.on_nodes(snapshot.ask.config).values()
-    asked = next((found for each in configs if (found := each.get(UNCONFIRMED_PAUSE_KEY))), "")
-    unconfirmed = (
-        f"requested at {asked} by a `kbpg pause` that failed or was interrupted, so it may be unintended"
-    )
-    risk = (
-        "Patroni takes control again, and may start or stop PostgreSQL on a node that someone is working on"
-    )
-    yield Observation(
-        CLUSTER,
-        "Patroni is paused",
-        (f"reported by {', '.join(nodes)}", *([unconfirmed] if asked else [])),
-        "resolve the split brain first; its remedy ends the pause" if two else "",
-        why="two nodes are accepting writes; on resume, Patroni rewinds one and discards its unreplicated writes"
-        if two
-        else "",
-        repair=None
-        if two
-        else Repair(Action.RESUME_PATRONI, CLUSTER, "turn off Patroni's maintenance mode", risk),
-    )
+    if asked := next((found for each in configs if (found := each.get(UNCONFIRMED_PAUSE_KEY))), ""):
+        evidence.append(
+            f"requested at {asked} by a `kbpg pause` that failed or was interrupted, so it may be unintended"
+        )
+    paused = Observation(CLUSTER, "Patroni is paused", tuple(evidence))
+    decision = authorize(snapshot.outage, Resume())
+    if snapshot.health.of_kind(rules.SPLIT_BRAIN):
+        why = "two nodes are accepting writes; on resume, Patroni rewinds one and discards its unreplicated writes"
+        yield replace(paused, remedy="resolve the split brain first; its remedy ends the pause", why=why)
+    elif isinstance(decision, Permit) or decision.reason is Reason.DISKS_NOT_READ:
+        risk = "Patroni takes control again, and may start or stop PostgreSQL on a node that someone is working on"
+        repair = Repair(Action.RESUME_PATRONI, CLUSTER, "turn off Patroni's maintenance mode", risk)
+        yield replace(paused, repair=repair)
+    else:
+        verdict = instead_of_resume(snapshot.outage, decision)
+        yield replace(paused, remedy=verdict.advice(snapshot.kbpg_command), why=verdict.cause)
 
 
 def check_pending_restart(snapshot: Snapshot) -> Iterable[Observation]:
