@@ -1,8 +1,16 @@
 """Let a primary that is left alone commit until a replica follows. on_host/node/single_copy.py ends that."""
 
+from datetime import UTC, datetime
+
 from kbpg.cluster.patroni_change import patch_dynamic_config
 from kbpg.engine.model import Runtime
-from kbpg.services.patroni import STRICT_SUSPENDED, SYNCHRONOUS_STATES, NodeFact, streaming_replicas
+from kbpg.services.patroni import (
+    STRICT_SUSPENDED,
+    SUSPENDED_KEY,
+    SYNCHRONOUS_STATES,
+    NodeFact,
+    streaming_replicas,
+)
 
 
 def is_only_standby(runtime: Runtime, primary: str, replica: str) -> bool:
@@ -18,7 +26,8 @@ def is_only_standby(runtime: Runtime, primary: str, replica: str) -> bool:
 def allow_single_copy(runtime: Runtime, host: str) -> None:
     """Call this at most a minute before the last replica goes. Raises as `patch_dynamic_config` does."""
     if runtime.context.inventory.cluster.synchronous == "strict":
-        patch_dynamic_config(runtime, host, STRICT_SUSPENDED)
+        now = datetime.now(UTC).isoformat(timespec="seconds")
+        patch_dynamic_config(runtime, host, STRICT_SUSPENDED | {SUSPENDED_KEY: now})
 
 
 def describe_continuing_alone(kbpg: str, primary: str) -> str:

@@ -248,7 +248,9 @@ def can_fence(world, primary):
 
 def check_outcome(world, action, permit, given_up):
     assert set(permit.at_risk) <= set(given_up), (action, world)
-    replaced = world.replaced_hosts() if isinstance(action, Resume | ChooseFirstPrimary) else set()
+    replaced = world.replaced_hosts()
+    if not isinstance(action, Resume):
+        replaced &= set(world.in_state(State.UNMOUNTED))
     for primaries in world.primaries_after(action, permit):
         assert len(primaries - replaced) == 1, (action, permit, world)
         (primary,) = primaries - replaced

@@ -117,7 +117,7 @@ def test_a_resume_is_advised_without_one_replica_if_the_other_follows_the_primar
     scenario.off("db-3")
     _, sender = replication_role_facts(scenario.context)
     assert sender in follow_up_queries(scenario.context, scenario.snapshot().facts)["db-2"]
-    scenario.report("db-2", sender, ((str(scenario.context.inventory.host("db-1").address),),))
+    scenario.answers["db-2"][sender.key] = ((str(scenario.context.inventory.host("db-1").address),),)
     assert one(scenario, "patroni-paused").remedy == "kbpg resume"
 
 

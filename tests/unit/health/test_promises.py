@@ -94,7 +94,7 @@ def test_a_failed_probe_degrades_the_cluster(scenario, damage, promise, finding)
 
 
 def test_commits_that_wait_for_a_replica_break_the_promise_of_writes(scenario):
-    scenario.change("db-1", NODE, replicas=())
+    scenario.change("db-1", scenario.ask.node, replicas=())
     scenario.change("db-1", scenario.ask.postgres, followers=())
     assert scenario.snapshot().health.state.commits_blocked
     assert outcome(scenario, Promise.WRITES) is Outcome.FAILED

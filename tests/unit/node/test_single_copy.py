@@ -43,6 +43,14 @@ def test_it_returns_if_the_operation_never_takes_the_replicas_away(primary):
     assert primary.is_strict_after_cycle(1 + module.UNUSED_TIMEOUT, has_standby=True)
 
 
+def test_another_operation_gets_the_whole_timeout(primary):
+    assert not primary.is_strict_after_cycle(1, has_standby=True)
+    primary.node.store.config.data[module.SUSPENDED_KEY] = "2027-01-09T15:30:00+00:00"
+    assert not primary.is_strict_after_cycle(module.UNUSED_TIMEOUT, has_standby=True)
+    assert not primary.is_strict_after_cycle(1 + module.UNUSED_TIMEOUT, has_standby=True)
+    assert primary.is_strict_after_cycle(2 * module.UNUSED_TIMEOUT, has_standby=True)
+
+
 def test_a_standby_counts_only_once_it_could_be_promoted(primary):
     primary.node.store.lists_own_standby = False
     assert not primary.is_strict_after_cycle(1, has_standby=False)

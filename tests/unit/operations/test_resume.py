@@ -156,4 +156,5 @@ def test_with_a_primary_that_a_majority_follows_only_a_rival_prevents_the_resume
 def test_a_resume_must_not_rewind_a_rival(cluster, rival, message):
     cluster.set_status("db-2", role="primary")
     cluster.set_status("db-3", **rival)
+    cluster.set_positions({"db-3": WalPosition(rival.get("timeline", 4), 500, "7")})
     assert refusal(cluster) == message

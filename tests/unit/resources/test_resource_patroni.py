@@ -217,7 +217,7 @@ def test_without_a_standby_strict_mode_is_left_to_the_primary():
 
 
 @pytest.mark.parametrize("primary", [{}, STANDBY])
-@pytest.mark.parametrize("present", [{}, STRICT_SUSPENDED])
+@pytest.mark.parametrize("present", [{}, STRICT_SUSPENDED, STRICT_SUSPENDED | {SUSPENDED_KEY: "15:30"}])
 def test_apply_neither_begins_nor_ends_a_suspension_of_strict_mode(present, primary):
     assert not compare_strict_mode(present, primary)
 

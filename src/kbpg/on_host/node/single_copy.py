@@ -24,12 +24,17 @@ class StrictModeSuspension:
         self._node = node
         self._ends_at: float | None = None
         """The time from which a synchronous standby ends it."""
+        self._request: object = None
+        """The key's value, which each operation changes."""
 
     def end_if_due(self) -> None:
         node = self._node
         config = node.store.config
-        if not (config and config.data.get(SUSPENDED_KEY) and self._is_primary()):
+        request = config.data.get(SUSPENDED_KEY) if config and self._is_primary() else None
+        if request != self._request:
+            self._request = request
             self._ends_at = None
+        if not (config and request):
             return
         now = time.monotonic()
         try:

@@ -272,6 +272,8 @@ def desired_configuration(
         desired |= {name: present[name] for name in TIMERS if name in present}
     if _is_strict_suspended(context, facts, present):
         desired |= STRICT_SUSPENDED
+        if present and present.get(SUSPENDED_KEY):
+            desired[SUSPENDED_KEY] = present[SUSPENDED_KEY]
     return desired
 
 
