@@ -92,18 +92,6 @@ def test_remedy_for_no_primary_in_maintenance_mode_is_resume() -> None:
 def test_no_finding_advises_a_resume_that_needs_consent() -> None:
     scenario = Scenario()
     paused(scenario)
-    scenario.unreachable("db-1")
-    for name in ("db-2", "db-3"):
-        scenario.change(name, scenario.ask.node, receiving=False)
-    finding = one(scenario, "patroni-paused")
-    assert finding.repair is None
-    assert finding.remedy == one(scenario, "no-leader").remedy
-    assert "resume" not in finding.remedy
-
-
-def test_no_finding_advises_a_resume_that_needs_consent() -> None:
-    scenario = Scenario()
-    paused(scenario)
     scenario.off("db-1")
     finding = one(scenario, "patroni-paused")
     assert finding.repair is None

@@ -88,6 +88,8 @@ def test_who_may_take_the_leader_lock(state, chosen, decision):
 def test_the_choice_counts_until_its_store_has_keys(store, chosen, kept):
     """The node still remembers the keys of the former store."""
     patroni = ha(empty=False)
+    patroni.state_handler.state = "stopped"
+    patroni.has_lock = lambda _: False
 
     def run_cycle():
         patroni.dcs.cluster = None if store == "unreachable" else ha(empty=store == "empty").cluster

@@ -30,12 +30,12 @@ class StrictModeSuspension:
     def end_if_due(self) -> None:
         node = self._node
         config = node.store.config
-        request = config.data.get(SUSPENDED_KEY) if config and self._is_primary() else None
-        if request != self._request:
-            self._request = request
+        if not (config and config.data.get(SUSPENDED_KEY) and self._is_primary()):
             self._ends_at = None
-        if not (config and request):
             return
+        if config.data[SUSPENDED_KEY] != self._request:
+            self._request = config.data[SUSPENDED_KEY]
+            self._ends_at = None
         now = time.monotonic()
         try:
             if not self._has_synchronous_standby():
