@@ -125,7 +125,7 @@ def _empty_store(outage: Outage) -> Verdict | None:
         return None  # it has been rebuilt, and waits for that node
     cause = outage.store_problem
     has_all_data = not (outage.lost_members or any(node.may_hide_commits for node in outage.nodes))
-    if has_all_data and _is_advisable(authorize(outage, ChooseFirstPrimary())):
+    if has_all_data and is_advisable(authorize(outage, ChooseFirstPrimary())):
         return Verdict(cause, _start(outage, outage.voters))
     return with_rebuild(outage, Verdict(cause))
 
@@ -258,7 +258,7 @@ def with_rebuild(
     """Add a rebuild of the store: as the safe command if it loses nothing, and otherwise as the last resort."""
     action = action or rebuild_action(outage)
     decision = authorize(outage, action)
-    if isinstance(decision, Permit) or _is_advisable(decision):
+    if isinstance(decision, Permit) or is_advisable(decision):
         return replace(verdict, command=Command(Remedy.REBUILD))
     if decision.reason is not Reason.NEEDS_CONSENT:
         return replace(by_hand_after(outage, decision), cause=f"{verdict.cause}; {decision.cause}")
@@ -307,7 +307,7 @@ _RECOVERY_STEPS = {
 """kbpg knows no safe repair of unreadable data."""
 
 
-def _is_advisable(decision: Permit | Denial) -> bool:
+def is_advisable(decision: Permit | Denial) -> bool:
     return isinstance(decision, Permit) or decision.reason is Reason.DISKS_NOT_READ
 
 

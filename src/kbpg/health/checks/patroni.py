@@ -5,8 +5,9 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from kbpg.cluster.assessment import rules
-from kbpg.cluster.outage.permit import Permit, Reason, Resume, authorize
+from kbpg.cluster.outage.permit import Denial, Resume, authorize
 from kbpg.cluster.outage.refusals import instead_of_resume
+from kbpg.cluster.outage.verdict import is_advisable
 from kbpg.engine.model import CLUSTER
 from kbpg.engine.transport.sql import AUTHENTICATION_FAILED
 from kbpg.health.check import (
@@ -274,13 +275,13 @@ def check_maintenance_mode(snapshot: Snapshot) -> Iterable[Observation]:
     if snapshot.health.of_kind(rules.SPLIT_BRAIN):
         why = "two nodes are accepting writes; on resume, Patroni rewinds one and discards its unreplicated writes"
         yield replace(paused, remedy="resolve the split brain first; its remedy ends the pause", why=why)
-    elif isinstance(decision, Permit) or decision.reason is Reason.DISKS_NOT_READ:
+    elif isinstance(decision, Denial) and not is_advisable(decision):
+        verdict = instead_of_resume(snapshot.outage, decision)
+        yield replace(paused, remedy=verdict.advice(snapshot.kbpg_command), why=verdict.cause)
+    else:
         risk = "Patroni takes control again, and may start or stop PostgreSQL on a node that someone is working on"
         repair = Repair(Action.RESUME_PATRONI, CLUSTER, "turn off Patroni's maintenance mode", risk)
         yield replace(paused, repair=repair)
-    else:
-        verdict = instead_of_resume(snapshot.outage, decision)
-        yield replace(paused, remedy=verdict.advice(snapshot.kbpg_command), why=verdict.cause)
 
 
 def check_pending_restart(snapshot: Snapshot) -> Iterable[Observation]:
