@@ -128,10 +128,12 @@ def await_successor(runtime: Runtime, plan: FencePlan) -> str:
     ):
         _promote_replica(runtime, plan)
     problem = "no replica was promoted"
+    must_suspend_strict_mode = plan.leaves_one_node
     for _ in runtime.poll(over=NodeProgress(runtime, plan.replicas, seconds).has_stalled):
         for name in (name for name, node in _read_nodes(runtime)[0].items() if node.is_primary):
-            if plan.leaves_one_node:  # the store may have had no quorum before the election
+            if must_suspend_strict_mode:  # the store may have had no quorum before the election
                 allow_single_copy(runtime, name)
+                must_suspend_strict_mode = False
             try:
                 write_directly(runtime.context, runtime.hosts[name])
             except HostError as error:
