@@ -9,17 +9,23 @@ from kbpg.services.patroni import (
     SUSPENDED_KEY,
     SYNCHRONOUS_STATES,
     NodeFact,
+    StreamingReplica,
     streaming_replicas,
 )
 
 
-def is_only_standby(runtime: Runtime, primary: str, replica: str) -> bool:
+def read_streaming_replicas(runtime: Runtime, leader: str) -> dict[str, StreamingReplica]:
+    """Return the replicas that `leader` reports, by host. The result is empty if it does not respond."""
     context = runtime.context
     node = NodeFact(context.inventory.ports.patroni)
     facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
-    if facts.get_or_none(node, primary) is None:
-        return False
-    replicas = streaming_replicas(facts, node, primary, context.db_names)
+    if facts.get_or_none(node, leader) is None:
+        return {}
+    return streaming_replicas(facts, node, leader, context.db_names)
+
+
+def is_only_standby(runtime: Runtime, primary: str, replica: str) -> bool:
+    replicas = read_streaming_replicas(runtime, primary)
     return [name for name, each in replicas.items() if each.sync_state in SYNCHRONOUS_STATES] == [replica]
 
 

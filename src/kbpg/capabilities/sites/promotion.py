@@ -6,10 +6,10 @@ from kbpg.capabilities.sites.cluster import SiteCluster, next_epoch
 from kbpg.capabilities.sites.replay import Replayed
 from kbpg.capabilities.sites.state import SiteReport
 from kbpg.cluster.replicas import recovery_state_fact
-from kbpg.cluster.single_copy import allow_single_copy
+from kbpg.cluster.single_copy import allow_single_copy, read_streaming_replicas
 from kbpg.common.errors import Refused
 from kbpg.operations.hooks import Recovery
-from kbpg.services.patroni import read_node, read_nodes
+from kbpg.services.patroni import read_nodes
 
 
 def require_no_writes(other: SiteCluster, own: SiteCluster) -> None:
@@ -62,9 +62,8 @@ def find_lone_leader(own: SiteCluster) -> str | None:
     context = own.runtime.context
     if state.fenced or not context.inventory.has_synchronous_standby:  # a fenced site's nodes are stopped
         return None
-    status = read_node(own.runtime, leader)
-    streaming = {each.name for each in status.replicas if each.state == "streaming"} if status else set()
-    return leader if streaming.isdisjoint(context.topology.promotable) else None
+    streaming = read_streaming_replicas(own.runtime, leader)
+    return leader if streaming.keys().isdisjoint(context.topology.promotable) else None
 
 
 def promote(own: SiteCluster, other: SiteCluster, recovery: Recovery, lone_leader: str | None = None) -> str:
