@@ -209,11 +209,12 @@ pgbouncer:
   # Whether the superuser may connect through PgBouncer.
   #superuser_access: true
   # When the session state (settings, locks, temporary tables) of a server connection is reset:
-  #   idle    before it is reused after being idle briefly; costs nothing
   #   strict  after every transaction, at the cost of a round trip
-  #isolation: idle
+  #   idle    only after it was idle briefly, so another client can see a session's settings, such as a tenant id for
+  #           row security. Before PostgreSQL 18, a search_path in the connection string is ignored.
+  #isolation: strict
   # Startup parameters that are accepted but ignored. Any other parameter that transaction pooling cannot preserve is
-  # rejected, except that search_path is always ignored before PostgreSQL 18.
+  # rejected.
   #ignored_parameters: [extra_float_digits, geqo, jit]
 
 # Additional databases and roles. PgBouncer serves each database under its name, and read-only as NAME_ro. Each role

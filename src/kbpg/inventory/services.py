@@ -721,16 +721,16 @@ class Pgbouncer(Section):
         True, description="whether the superuser may connect through PgBouncer; kbpg init writes false"
     )
     isolation: Isolation = Field(
-        "idle",
+        "strict",
         description="when the session state (settings, locks, temporary tables) of a server connection is reset: "
-        "idle, before it is reused after being idle briefly; strict, after every transaction, at the cost of a round "
-        "trip",
+        "strict, after every transaction, at the cost of a round trip; idle, only after it was idle briefly, so "
+        "another client can see a session's settings, such as a tenant id for row security. Before PostgreSQL 18, "
+        "idle also ignores a search_path in the connection string",
     )
     ignored_parameters: Annotated[tuple[SettingName, ...], Field(strict=False)] = Field(
         ("extra_float_digits", "geqo", "jit"),
         description="startup parameters that are accepted but ignored, whether sent directly or in "
-        "`options=-c NAME=VALUE`; any other parameter that transaction pooling cannot preserve is rejected, "
-        "except that search_path is always ignored before PostgreSQL 18",
+        "`options=-c NAME=VALUE`; any other parameter that transaction pooling cannot preserve is rejected",
     )
 
     @property
