@@ -129,6 +129,13 @@ DIRECTORY_MODE = 0o700
 """The mode of a directory that is created for secrets."""
 
 
+def default_file_mode() -> int:
+    """Return the mode that the umask gives a new file."""
+    umask = os.umask(0o077)
+    os.umask(umask)
+    return 0o666 & ~umask
+
+
 def replace_file(file: Path, content: bytes, *, mode: int, owner: tuple[int, int] | None = None) -> None:
     """Atomically replace `file`, setting `mode` and, if the process is allowed to, `owner` (uid, gid).
 
@@ -145,9 +152,7 @@ def create_file(file: Path, content: bytes) -> None:
     As with `replace_file`, the caller must ensure a single writer. Raises FileExistsError if the name exists, even if
     it appeared during the call, and OSError; nothing is changed in either case.
     """
-    umask = os.umask(0o077)
-    os.umask(umask)
-    with _write_temporary_file(file, content, 0o666 & ~umask, None) as temporary:
+    with _write_temporary_file(file, content, default_file_mode(), None) as temporary:
         try:
             os.link(temporary, file)
         except OSError as problem:

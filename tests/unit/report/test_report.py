@@ -1,6 +1,7 @@
 """The validation report in every format: its contents, escaping of hostile text, and masking of secrets."""
 
 import json
+import os
 import re
 from html.parser import HTMLParser
 from pathlib import Path
@@ -227,12 +228,17 @@ def test_no_secret_is_in_any_file(tmp_path: Path) -> None:
         assert "SCRAM-SHA-256$" not in text
 
 
-def test_files_are_complete_and_world_readable(healthy: Document, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("umask", "mode"), [(0o022, 0o644), (0o027, 0o640), (0o077, 0o600)])
+def test_files_are_complete_and_follow_the_umask(
+    healthy: Document, tmp_path: Path, request: pytest.FixtureRequest, umask: int, mode: int
+) -> None:
+    previous = os.umask(umask)
+    request.addfinalizer(lambda: os.umask(previous))
     prepare_report_directory(tmp_path / "a" / "b")
     for _ in range(2):
         paths = write_report_files(tmp_path / "a" / "b", healthy)
         assert [path.name for path in paths] == list(VALIDATION_FILES)
-        assert all(path.stat().st_mode & 0o777 == 0o644 for path in paths)
+        assert all(path.stat().st_mode & 0o777 == mode for path in paths)
     assert sorted(p.name for p in (tmp_path / "a" / "b").iterdir()) == sorted(
         VALIDATION_FILES
     )  # nothing half-written

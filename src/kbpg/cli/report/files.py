@@ -1,4 +1,4 @@
-"""Write report files atomically. They contain no secrets and are world-readable."""
+"""Write report files atomically. They may contain statements, so the umask decides who can read them."""
 
 import json
 import os
@@ -16,8 +16,7 @@ from kbpg.cli.report.acceptance import (
 from kbpg.cli.report.drill import render_html as drill_html
 from kbpg.cli.report.drill import render_markdown as drill_markdown
 from kbpg.common.errors import KbpgError, UsageError, describe_os_error
-
-FILE_MODE = 0o644
+from kbpg.common.local import default_file_mode
 
 
 def _render_json(document: Document) -> str:
@@ -70,7 +69,7 @@ def _write_atomically(path: Path, text: str) -> Path:
         with open(descriptor, "wb") as stream:  # noqa: PTH123 - a descriptor, not a path
             stream.write(text.encode("utf-8", "replace"))
             stream.flush()
-            os.fchmod(descriptor, FILE_MODE)
+            os.fchmod(descriptor, default_file_mode())
             os.fsync(descriptor)
         temporary.replace(path)
     except BaseException:
