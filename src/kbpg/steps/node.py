@@ -413,6 +413,11 @@ def _config_directory(context: Context, host: Host) -> ConfigDirectory:
     return ConfigDirectory(context, host, PATRONI, host_paths(context).patroni_dir, Impact.RELOAD)
 
 
+PATRONI_OPEN_FILES = 4096
+"""Linux's default hard limit. Docker 29's soft limit of 1024 is too low: Patroni has a file for each connection to
+its REST API, and a backend opens up to `max_files_per_process`."""
+
+
 def patroni_container_spec(context: Context, host: Host) -> ContainerSpec:
     paths = host_paths(context)
     image = patroni_image(context)
@@ -446,6 +451,7 @@ def patroni_container_spec(context: Context, host: Host) -> ContainerSpec:
         tmpfs=(tmpfs_mount("/run/postgresql", 16, "0755"), tmpfs_mount("/tmp", 64, "1777")),  # noqa: S108
         restart_for=_startup_settings_digest(context, host),
         pids_limit=postgres_pids_limit(max_connections(context.inventory)),
+        open_files=PATRONI_OPEN_FILES,
         cpu_shares=DATABASE_CPU_SHARES,
         health=DockerHealthCheck(_pg_isready_command(host.address, context.inventory.cluster.superuser)),
     )

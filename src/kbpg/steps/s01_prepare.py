@@ -23,7 +23,7 @@ from kbpg.services.layout import (
     repository_path,
 )
 from kbpg.services.templates import render, templates_directory
-from kbpg.steps import s03_haproxy, s04_pgbouncer
+from kbpg.steps import node, s03_haproxy, s04_pgbouncer
 from kbpg.steps.hooks import InstallHooks
 from kbpg.steps.images import checked_patroni_image
 from kbpg.steps.resources import firewall, system
@@ -105,6 +105,7 @@ def host_requirements(context: Context, host: Host) -> HostRequirements:
     if inventory.is_db(host.name):
         backup = inventory.backup.repositories if inventory.backup else ()
         ports += _db_ports(context, host)
+        files["Patroni"] = node.PATRONI_OPEN_FILES
         disk_paths.insert(0, paths.data_mount)
         mounts += inventory.postgresql.mounts
         mounts += [each.path for each in backup if each.type == "directory" and each.path]

@@ -6,7 +6,7 @@ It checks the three containers' command lines as a fake Docker reports them, the
 import re
 import subprocess
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ from tests.fakes.fake_docker import docker, image, with_docker
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import CREDENTIALS, context
 from tests.fakes.waiting import HANG_TIMEOUT
+from tests.unit.resources.test_resource_container import SERVER
 
 from kbpg.inventory.rules.proxy_limits import (
     DEFAULT_MEMORY_LIMIT,
@@ -70,6 +71,13 @@ def made(name: str) -> Made:
     shown = host.containers[name]
     options = spec.docker_run_command()[: spec.docker_run_command().index(spec.image)]
     return Made(options, shown["Config"], shown["HostConfig"], DOCKERFILES[name])
+
+
+@pytest.mark.parametrize("name", SPECS)
+@pytest.mark.parametrize("permitted", [65_536, 524_288])
+def test_the_soft_limit_on_open_files_is_what_the_host_permits(name: str, permitted: int) -> None:
+    host = replace(SERVER, open_files=permitted)
+    assert f"--ulimit=nofile={permitted}:{permitted}" in SPECS[name].docker_run_command(host)
 
 
 def listens() -> str:
