@@ -42,6 +42,7 @@ class Endpoint:
 
     `ca_file` is the CA certificate that verifies every server, None if `tls` is off. With `read_write` the server
     must accept writes; with `read_only` the session must reject them. `fast_detection` selects short timeouts.
+    `direct_port` bypasses PgBouncer, and is set only for a pooled endpoint of the primary.
     """
 
     hosts: tuple[str, ...]
@@ -54,6 +55,7 @@ class Endpoint:
     read_write: bool = False
     read_only: bool = False
     fast_detection: bool = False
+    direct_port: int | None = None
 
     @classmethod
     def from_inventory(
@@ -103,6 +105,7 @@ class Endpoint:
             # Replicas reject writes anyway; a primary that serves reads does so only if the session requests it
             read_only=kind is UriKind.READ_ONLY and inventory.haproxy.read_fallback == "primary",
             fast_detection=fast_detection,
+            direct_port=ports.primary if kind is UriKind.POOLED else None,
         )
 
     @property
@@ -278,8 +281,33 @@ DATABASES = {{
 }}"""
 
 
+_IS_RAILS_DATABASE_TASK = "defined?(Rake.application) && Rake.application.top_level_tasks.grep(/\\bdb:/).any?"
+
+
 def format_rails_config(to: Endpoint) -> str:
-    """Return the entry for Rails' config/database.yml, which is processed by ERB before it is parsed as YAML."""
+    """Return the entry for Rails' config/database.yml, which is processed by ERB before it is parsed as YAML.
+
+    Tasks such as db:migrate bypass PgBouncer, because they hold a session-level advisory lock.
+    """
+    lines = _rails_settings(to)
+    if to.direct_port is None:
+        return "\n".join(["production:", *lines])
+    direct = replace(to, port=to.direct_port, pooled=False, read_write=True, fast_detection=False)
+    direct_lines = _rails_settings(direct)
+    return "\n".join(
+        [
+            "production:",
+            *(line for line in lines if line in direct_lines),
+            f"<% if {_IS_RAILS_DATABASE_TASK} %>",
+            *(line for line in direct_lines if line not in lines),
+            "<% else %>",
+            *(line for line in lines if line not in direct_lines),
+            "<% end %>",
+        ]
+    )
+
+
+def _rails_settings(to: Endpoint) -> list[str]:
     keys: dict[str, str | int | bool] = {
         "adapter": "postgresql",
         "host": ",".join(to.hosts),
@@ -290,11 +318,9 @@ def format_rails_config(to: Endpoint) -> str:
         **_libpq_options(to),
     }
     if to.pooled:
-        # Rails deallocates prepared statements with SQL, but PgBouncer has renamed them, so the transaction aborts.
-        # Migrations take a session-level advisory lock, which does not work in a transaction pool
-        keys |= {"prepared_statements": False, "advisory_locks": False}
-    lines = [f"  {name}: {_json_literal(value)}".replace("<%", r"\u003c%") for name, value in keys.items()]
-    return "\n".join(["production:", *lines])
+        # Rails deallocates prepared statements with SQL, but PgBouncer has renamed them, so the transaction aborts
+        keys["prepared_statements"] = False
+    return [f"  {name}: {_json_literal(value)}".replace("<%", r"\u003c%") for name, value in keys.items()]
 
 
 def format_php_pdo(to: Endpoint) -> str:

@@ -1,6 +1,7 @@
 """Connection formats, read back by their language, a shell or libpq."""
 
 import ast
+import re
 import shutil
 import subprocess
 from dataclasses import replace
@@ -9,10 +10,11 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import pytest
 import yaml
 from psycopg.conninfo import conninfo_to_dict
+from tests.fakes.small_cluster import CREDENTIALS, context
 
 from kbpg.common.errors import UsageError
 from kbpg.common.secret import Secret
-from kbpg.services.connection_strings import FAST_DETECTION_FORMATS, FORMATS, Endpoint
+from kbpg.services.connection_strings import FAST_DETECTION_FORMATS, FORMATS, Endpoint, UriKind
 
 AWKWARD = "p@s:s/w%o#r d'q\"b\\cé$HOME`x <%= 1 %> ${HOME} ;&+*!"
 CA = "/home/a user/it's/ca.crt"
@@ -119,8 +121,20 @@ def test_rails_is_yaml_without_templates() -> None:
     assert "<%" not in text
     assert (database["username"], database["password"]) == (BOTH.user, AWKWARD)
     assert_libpq_reads(database)
-    assert (database["prepared_statements"], database["advisory_locks"]) == (False, False)
+    assert database["prepared_statements"] is False
     assert "prepared_statements" not in written("rails", LEADER)
+
+
+def test_rails_migrates_over_a_direct_connection_with_its_lock() -> None:
+    pooled = Endpoint.from_inventory(context().inventory, CREDENTIALS, fast_detection=True)
+    direct = Endpoint.from_inventory(context().inventory, CREDENTIALS, UriKind.DIRECT)
+    text = written("rails", pooled)
+    assert "advisory_locks" not in text
+    shared, for_tasks, for_the_application, _ = re.split("<%.*%>", text)
+    assert yaml.safe_load(shared + for_tasks) == yaml.safe_load(written("rails", direct))
+    database = yaml.safe_load(shared + for_the_application)["production"]
+    assert (database["port"], database["prepared_statements"]) == (6432, False)
+    assert "target_session_attrs" not in database
 
 
 def without_semicolon(name: str) -> tuple[str, list[str]]:

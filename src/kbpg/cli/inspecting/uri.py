@@ -105,6 +105,8 @@ def uri(
             f"the access rule of {name} rejects a {kind.value} connection to {database}",
             hint=f"kbpg access explain {name} ADDRESS --database {database}",
         )
+    if form == "rails" and kind is UriKind.POOLED and not access.allows_unpooled:
+        typer.echo(f"note: migrations bypass PgBouncer, which the access rule of {name} rejects", err=True)
     if note := METHOD_NOTES.get(access.method):
         typer.echo(f"note: {name} {note}", err=True)
         show_password = False
