@@ -8,7 +8,7 @@ import getpass
 import os
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from kbpg.common.durable import fsync
@@ -122,6 +122,36 @@ STATE_DIRECTORY = ".kbpg"
 """The directory beside the inventory where kbpg keeps its journal and crash reports."""
 
 
+def create_state_directory(directory: Path) -> None:
+    """Create the state directory, or one directly in it, and keep it out of git. Raises OSError."""
+    directory.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
+    for each in (directory, directory.parent):
+        if each.name == STATE_DIRECTORY:
+            ignore_in_git(each, ["*"])
+
+
+def ignore_in_git(directory: Path, patterns: Iterable[str]) -> None:
+    """Append the missing patterns to the directory's `.gitignore`, unless it already has `*`.
+
+    Errors are ignored: a read-only checkout must stay usable.
+    """
+    file = directory / ".gitignore"
+    with contextlib.suppress(OSError):
+        present = os.fsdecode(file.read_bytes()).splitlines() if file.exists() else []
+        missing = [pattern for pattern in patterns if pattern not in present]
+        if not missing or "*" in present or file.is_symlink():
+            return
+        lines = [*([""] if present else []), "# Written by kbpg: not to be committed.", *missing]
+        file.touch(0o600)
+        with file.open("ab") as stream:
+            stream.write(os.fsencode("\n".join(lines) + "\n"))
+
+
+def gitignore_pattern(name: str) -> str:
+    """Return the pattern that matches only this name, beside the `.gitignore`."""
+    return "/" + re.sub(r"[\\*?\[ ]", r"\\\g<0>", name)
+
+
 # --- Atomic writes and locks ---
 
 
@@ -210,7 +240,7 @@ def lock_directory(directory: Path) -> Iterator[None]:
     A missing directory and its parents are created with access for the owner only. Raises BlockingIOError if another
     process holds the lock, and OSError.
     """
-    _create_private_directory(directory)
+    create_private_directory(directory)
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC | os.O_NOFOLLOW)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -220,10 +250,10 @@ def lock_directory(directory: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _create_private_directory(directory: Path) -> None:
+def create_private_directory(directory: Path) -> None:
     if directory.is_dir():
         return
-    _create_private_directory(directory.parent)
+    create_private_directory(directory.parent)
     with contextlib.suppress(FileExistsError):
         directory.mkdir(DIRECTORY_MODE)
 

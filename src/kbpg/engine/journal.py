@@ -27,7 +27,7 @@ from urllib.parse import quote, quote_plus
 import yaml
 
 from kbpg.common.errors import KbpgError, describe_os_error
-from kbpg.common.local import current_username, is_locked
+from kbpg.common.local import create_state_directory, current_username, is_locked
 from kbpg.common.parallel import awaited_pool
 from kbpg.common.secret import MASK, Secret, mask_sql_passwords
 from kbpg.common.version import kbpg_version
@@ -482,7 +482,7 @@ class Journal(contextlib.AbstractContextManager["Journal"]):
 
     def _open(self) -> int:
         if self._descriptor is None:
-            self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            create_state_directory(self.path.parent)
             flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
             self._descriptor = os.open(self.path, flags, 0o600)
             # The lock tells readers that kbpg is still running; a file system without locks is not an error

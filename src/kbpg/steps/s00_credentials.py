@@ -13,6 +13,7 @@ from kbpg.credentials.certificate_store import (
     write,
 )
 from kbpg.credentials.file import ParsedCredentialsFile
+from kbpg.credentials.gitignore import prepare_credentials_directory
 from kbpg.credentials.model import NO_EXTRA_SECRETS, ExtraSecrets
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, LocalFact
@@ -289,6 +290,7 @@ class CredentialsFile(Resource):
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Write the file, keeping its existing entries."""
         found = runtime.facts.get(self._fact)
+        prepare_credentials_directory(self._context.inventory)
         file.write(self._fact.path, file.render(self._context.credentials, found))
 
 

@@ -22,6 +22,7 @@ from kbpg.cluster.records.outdated import guarded_parts, parts_in_effect
 from kbpg.common.errors import Exit, NotConverged, UsageError, describe_os_error
 from kbpg.credentials import client_certificates
 from kbpg.credentials.client_certificates import ClientCertificate, ClientCertificates
+from kbpg.credentials.gitignore import ignore_secret
 from kbpg.engine.model import Runtime
 from kbpg.engine.needs import ANY_SITE, NO_SESSION, READ_REACHABLE_HOSTS, Access, Needs, Situation
 from kbpg.engine.options import Options
@@ -120,6 +121,7 @@ def issue(
             session.learn([key])
         known = proxies.read_known() | ClientCertificates(frozenset({new}))
         _write_private_file(key_file, key.reveal().encode())
+        ignore_secret(key_file)
         _write_private_file(file, new.pem)
         proxies.publish(known, SharedChange(f"the new {new}"), f"issued {new} as {file}")
         sites.console.report(

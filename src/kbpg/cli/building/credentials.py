@@ -30,6 +30,7 @@ from kbpg.credentials.file import (
     check_users_match_inventory,
     quote,
 )
+from kbpg.credentials.gitignore import prepare_credentials_directory
 from kbpg.credentials.model import USERS, ExtraSecrets, role_password_name
 from kbpg.credentials.rotation import ROTATABLE_PASSWORDS, ROTATED_SEPARATELY
 from kbpg.engine.context import Context
@@ -297,6 +298,7 @@ def _write_recovered_credentials(
     path = context.inventory.credentials_path
     text = file.render(credential_recovery.build_credentials(context, seen, password), begun)
     file.parse(text.reveal(), path=path)
+    prepare_credentials_directory(context.inventory)
     file.write(path, text)
 
 

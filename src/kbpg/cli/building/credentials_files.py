@@ -21,6 +21,7 @@ from kbpg.common.errors import UsageError
 from kbpg.common.local import EncodingError, decode_text
 from kbpg.common.secret import Secret
 from kbpg.credentials import edit, storage
+from kbpg.credentials.gitignore import prepare_credentials_directory
 from kbpg.credentials.model import BACKUP_KEY, EXTERNAL_SECRET_NAMES, NAMES, REQUIRED, ROLE_PASSWORD_PATTERN
 from kbpg.engine.needs import NO_SESSION
 from kbpg.engine.options import Options
@@ -88,10 +89,13 @@ def set_(ctx: typer.Context, name: _Variable) -> None:
         )
     if name not in known and not ROLE_PASSWORD_PATTERN.fullmatch(name):
         raise UsageError("unknown variable", hint=f"use one of {', '.join(known)}, POSTGRES_ROLE_…_PASS")
-    path = load(ctx.obj.inventory_path).credentials_path
+    inventory = load(ctx.obj.inventory_path)
+    path = inventory.credentials_path
     if edit.has_variable(path, name) and name == BACKUP_KEY:
         _confirm(ctx.obj, f"replace {name}, without which existing backups cannot be read")
-    _change_variable(ctx.obj, path, name, _read_value(ctx.obj, name))
+    value = _read_value(ctx.obj, name)
+    prepare_credentials_directory(inventory)
+    _change_variable(ctx.obj, path, name, value)
 
 
 @app.command()

@@ -32,6 +32,7 @@ from kbpg.common.errors import HostError
 from kbpg.common.local import current_username
 from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.credentials.file import load as load_credentials
+from kbpg.credentials.gitignore import ignore_credentials
 from kbpg.credentials.model import ExtraSecrets
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore, merge_facts
@@ -83,6 +84,8 @@ def open_session(
     checks.check_declared(options, needs)
     files = _read_local_files(options, needs, talk.tell)
     context = files.context
+    if files.credentials is not None:
+        ignore_credentials(context.inventory)
     redactor = Redactor.from_context(context)
     with ExitStack() as stack:
         journal = stack.enter_context(open_journal(options, doing, redactor, talk.watcher))

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
-from kbpg.common.local import STATE_DIRECTORY, EncodingError, replace_file
+from kbpg.common.local import STATE_DIRECTORY, EncodingError, create_state_directory, replace_file
 from kbpg.credentials.certificate_store import LeafCertificate, certificate_file_name, normalize_pem
 from kbpg.inventory.types import CA, CLIENT
 lazy from kbpg.credentials.certificates.handshake import load_into_ssl_context
@@ -110,7 +110,7 @@ def ca_certificate_file(inventory: Inventory) -> Path:
         if data.replace(b"\r\n", b"\n").rstrip(b"\n") != clean.rstrip(b"\n"):
             copy = inventory.directory / STATE_DIRECTORY / f"ca-{hashlib.sha256(clean).hexdigest()[:12]}.crt"
             if not copy.exists():
-                copy.parent.mkdir(mode=0o700, exist_ok=True)
+                create_state_directory(copy.parent)
                 replace_file(copy, clean, mode=0o644)
             return copy
     return file

@@ -8,6 +8,7 @@ from kbpg.common.local import format_kbpg_command
 from kbpg.common.secret import Secret
 from kbpg.credentials import client_certificates, storage
 from kbpg.credentials.certificate_store import CA_FILE, key_file_name
+from kbpg.credentials.gitignore import ignore_secret, prepare_credentials_directory
 from kbpg.engine.transport.host import Writer
 from kbpg.engine.transport.trust import certificate_directory
 from kbpg.inventory.model import Inventory
@@ -34,11 +35,15 @@ class CredentialsWriter:
     def write(self, passwords: RecoveredPasswords) -> list[Gap]:
         """Return what is still missing afterwards."""
         inventory = self._inventory
+        prepare_credentials_directory(inventory)
         self._add_secrets({inventory.credentials_path: passwords.render()})
         if os.path.realpath(inventory.credentials_path) not in map(str, self._new.kept):
             self._gaps += self._password_gaps(passwords)
         named = key_files.recover_named_files(inventory, self._hosts)
         self._add_secrets(named.contents)
+        for path in named.contents:
+            if path.suffix != ".crt":
+                ignore_secret(path)
         self._gaps += _disputes(named)
         for path in (each for each in named.missing if not each.exists()):
             remedy = "copy it there, or run this command again when more hosts are up"
