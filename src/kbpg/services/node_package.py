@@ -4,12 +4,12 @@ from collections.abc import Sequence
 from functools import cache
 from pathlib import PurePosixPath
 
-from kbpg.common import durable, wal
-from kbpg.on_host import checkpointer, node, own_sessions
+from kbpg.common import durable, secret, wal
+from kbpg.on_host import checkpointer, log_parsing, node, own_sessions
 from kbpg.services.agent_zip import build_agent_zip
 
 NODE_ZIP = "node.zip"
-NODE_REVISION = 9
+NODE_REVISION = 10
 """A changed package is always installed, but only a new revision restarts Patroni.
 tests/unit/services/test_script_revisions.py fails until each edit has been classified."""
 GUARD = "guard"
@@ -30,7 +30,9 @@ main()
 
 @cache
 def node_zip() -> bytes:
-    return build_agent_zip(node, shared=(checkpointer, durable, own_sessions, wal), main=_MAIN)
+    return build_agent_zip(
+        node, shared=(checkpointer, durable, log_parsing, own_sessions, secret, wal), main=_MAIN
+    )
 
 
 def patroni_command(*, replica_only: bool) -> tuple[str, ...]:

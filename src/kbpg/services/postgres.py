@@ -96,10 +96,11 @@ FIXED_PARAMETERS: dict[str, Parameter] = {
     "checkpoint_completion_target": "0.9",
     "wal_compression": "pglz",
     "superuser_reserved_connections": RESERVED_CONNECTIONS,
-    # Log to stderr, which is the container's log: connections, and changes to roles, privileges and tables. kbpg sets
-    # passwords in sessions with statement logging off (engine/transport/sql.py). Slow statements are not logged,
+    # Log to stderr, which is the container's log: connections, and changes to roles, privileges and tables. Passwords
+    # are masked on the way (on_host/node/log_relay.py). Slow statements are not logged,
     # because they may contain data; pg_stat_statements shows them without their values.
     PRELOAD_SETTING: "pg_stat_statements",
+    "pg_stat_statements.track_utility": "off",  # their text keeps its literals, such as a role's password
     "logging_collector": "off",
     "log_line_prefix": LOG_LINE_PREFIX,
     "log_connections": "on",

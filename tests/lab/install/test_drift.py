@@ -8,6 +8,7 @@ from tests.lab.harness import PROXIES
 
 BASE = "/opt/keybuzz"
 TYPED_PASSWORD = "typed_by_a_user"
+TRACK_UTILITY = "set pg_stat_statements.track_utility = on;"
 
 
 def test_manual_changes_are_reported_and_reverted_without_showing_a_secret(cluster, tmp_path):
@@ -63,10 +64,10 @@ def make_manual_changes(lab):
     psql(
         lab,
         primary,
-        "create extension if not exists pg_stat_statements; comment on role kb_app is 'x'",
+        f"create extension if not exists pg_stat_statements; {TRACK_UTILITY} comment on role kb_app is 'x'",
         "keybuzz",
     )
-    psql(lab, primary, f"alter role kb_app password '{TYPED_PASSWORD}'", "keybuzz")
+    psql(lab, primary, f"{TRACK_UTILITY} alter role kb_app password '{TYPED_PASSWORD}'", "keybuzz")
     return {
         f"file:{BASE}/haproxy/haproxy.cfg",
         f"file:{BASE}/pgbouncer/userlist.txt",

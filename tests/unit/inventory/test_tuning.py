@@ -303,6 +303,10 @@ def test_connections_and_ddl_are_logged_unless_disabled() -> None:
     assert {name: found[name] for name in LOGGED} == {**off, "log_connections": "off"}
 
 
+def test_pg_stat_statements_does_not_record_the_passwords_in_utility_commands() -> None:
+    assert postgres.compute_parameters(GB, 1, DEFAULT)["pg_stat_statements.track_utility"] == "off"
+
+
 def test_wal_level_is_replica_unless_overridden() -> None:
     assert postgres.compute_parameters(GB, 1, DEFAULT)["wal_level"] == "replica"
     inventory = changed(postgresql={"parameters": {"wal_level": "logical"}})

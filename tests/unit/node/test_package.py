@@ -50,7 +50,7 @@ def test_the_controller_which_has_no_patroni_imports_none_of_the_modules():
 def test_it_imports_only_what_is_shipped():
     names = {name for path in PACKAGE.rglob("*.py") for name in imports(path)}
     own = {name.split(".")[2] for name in names if name.startswith("kbpg.")}
-    assert own == {"node", "checkpointer", "durable", "own_sessions", "wal"}
+    assert own == {"node", "checkpointer", "durable", "log_parsing", "own_sessions", "wal"}
 
 
 def test_the_decisions_can_reach_no_clock_file_or_socket():

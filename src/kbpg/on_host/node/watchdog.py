@@ -31,6 +31,7 @@ import urllib.request
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from kbpg.on_host.node.log_relay import LogRelay
 from kbpg.on_host.node.threads import stop_if_watchdog_dies
 
 DEVICE = Path("/run/postgresql/watchdog")
@@ -367,8 +368,10 @@ def run(command: list[str]) -> None:
     except OSError as error:
         log(f"could not create the device, so a hung Patroni will not be detected: {error}")
     signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED_SIGNALS)  # until Patroni's PID is known
+    relay = LogRelay(sys.stderr.fileno())
     patroni = os.fork()
     if patroni == 0:
+        os.dup2(relay.input, sys.stderr.fileno())
         signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
         os.execvp(command[0], command)  # noqa: S606
     supervisor = os.getpid()
@@ -384,4 +387,7 @@ def run(command: list[str]) -> None:
             os.kill(supervisor, signal.SIGKILL)
         os._exit(0)
     stop_if_watchdog_dies(watchdog, patroni)
-    sys.exit(supervise(patroni))
+    relay.start()
+    code = supervise(patroni)
+    relay.finish()
+    sys.exit(code)

@@ -48,6 +48,7 @@ bootstrap:
         max_worker_processes: 8
         min_wal_size: 1GB
         password_encryption: scram-sha-256
+        pg_stat_statements.track_utility: 'off'
         random_page_cost: '1.1'
         shared_buffers: 2GB
         shared_preload_libraries: pg_stat_statements

@@ -45,6 +45,7 @@ bootstrap:
         max_worker_processes: 8
         min_wal_size: 256MB
         password_encryption: scram-sha-256
+        pg_stat_statements.track_utility: 'off'
         random_page_cost: 4.0
         shared_buffers: 256MB
         shared_preload_libraries: pg_stat_statements
