@@ -1,6 +1,6 @@
 """Compare on a lab what `pgbouncer.isolation` costs: `idle`, `strict`, and no cleaning of sessions at all.
 
-    script/bench isolation [--lab .lab] [--rounds 7] [--seconds 3] [--ini NAME=FILE] [--json]
+    script/bench isolation [--lab .lab] [--rounds 7] [--seconds 3] [--rates 0 200] [--ini NAME=FILE] [--json]
 
 The lab must be up and its cluster whole (kbpg apply-all). For each way one more PgBouncer runs on the first proxy,
 with that proxy's configuration but for the cleaning; `--ini` adds another pgbouncer.ini, such as that of an older
@@ -10,6 +10,7 @@ others use the machine. docs/benchmarks.md has the results.
 """
 
 import argparse
+import itertools
 import json
 import re
 import statistics
@@ -29,8 +30,9 @@ PORT = 16432
 """Of the first PgBouncer; each other one has the next."""
 RATE = 200
 WORKLOADS = ("select-only", "simple-update")
+PROTOCOLS = ("simple", "prepared")
 CLEANING = re.compile(
-    r"^(?:server_(?:(?:check|reset)_query(?:_always)?|check_delay|round_robin)|track_extra_parameters) = .*\n",
+    r"^server_(?:(?:check|reset)_query(?:_always)?|check_delay|round_robin) = .*\n",
     re.MULTILINE,
 )
 CLEAN = re.compile(r"^server_(?:check|reset)_query = (.*)$", re.MULTILINE)
@@ -51,8 +53,7 @@ def ways(own: str) -> dict[str, str]:
         raise SystemExit("this cluster's PgBouncer cleans no sessions: run kbpg apply-all first")
     kinds = {
         "none": "server_check_delay = 10\n",
-        "idle": f"server_check_query = {found[1]}\nserver_check_delay = 0.005\nserver_round_robin = 1\n"
-        "track_extra_parameters = IntervalStyle, default_transaction_read_only\n",
+        "idle": f"server_check_query = {found[1]}\nserver_check_delay = 0.005\nserver_round_robin = 1\n",
         "strict": f"server_reset_query = {found[1]}\nserver_reset_query_always = 1\nserver_check_delay = 10\n",
     }
     bare = CLEANING.sub("", own)
@@ -130,9 +131,11 @@ class Bench:
     def __init__(self, lab: Lab, seconds: int) -> None:
         self.lab, self.seconds, self.files = lab, seconds, processor_files(lab)
 
-    def cell(self, workload: str, rate: int, port: int, idle: float) -> dict[str, float]:
+    def cell(self, workload: str, protocol: str, rate: int, port: int, idle: float) -> dict[str, float]:
         """Return transactions a second, their latency in ms, and microseconds of processor time of each."""
-        more = [f"--rate={rate}"] if rate else []
+        more = [f"--protocol={protocol}"]
+        if rate:
+            more.append(f"--rate={rate}")
         began, before = time.monotonic(), processor(self.files)
         done = self.lab.pgbench_at(
             self.lab.proxy.address, port, self.seconds, *arguments(workload, FEW, self.seconds), *more
@@ -157,6 +160,9 @@ def main() -> int:
     parser.add_argument(
         "--ini", action="append", default=[], metavar="NAME=FILE", help="one more pgbouncer.ini"
     )
+    parser.add_argument(
+        "--rates", type=int, nargs="+", default=[0, RATE], help="transactions a second; 0: no limit"
+    )
     parser.add_argument("--json", action="store_true", help="print JSON")
     options = parser.parse_args()
     lab = Lab(options.lab, IMAGE)
@@ -170,12 +176,11 @@ def main() -> int:
             for number in range(-1, options.rounds):  # the first is to warm up
                 idle, order = at_rest(bench.files, options.seconds), list(ports)
                 first = number % len(order)
-                for workload in WORKLOADS:
-                    for rate in (0, RATE):
-                        for name in (*order[first:], *order[:first]):
-                            found = bench.cell(workload, rate, ports[name], idle)
-                            if number >= 0:
-                                cells.setdefault((workload, rate, name), []).append(found)
+                for workload, protocol, rate in itertools.product(WORKLOADS, PROTOCOLS, options.rates):
+                    for name in (*order[first:], *order[:first]):
+                        found = bench.cell(workload, protocol, rate, ports[name], idle)
+                        if number >= 0:
+                            cells.setdefault((f"{workload}, {protocol}", rate, name), []).append(found)
                 print(f"round {number + 1} of {options.rounds}", file=sys.stderr)
     finally:
         lab.drop_tables()

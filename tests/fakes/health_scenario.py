@@ -49,6 +49,7 @@ from kbpg.health.diagnose import Diagnosis, run_checks
 from kbpg.health.incident_queries import DiskContentsFact, InodeUsersFact
 from kbpg.health.queries import (
     BuildTimeFact,
+    ChangedPathsFact,
     DiskUsage,
     HealthQueries,
     LogsFact,
@@ -438,6 +439,7 @@ class Scenario:
             PgbouncerPackageFact: "1.26.2-1.pgdg13+1",
             BuildTimeFact: time.time(),
             UnknownStatementsFact: (),
+            ChangedPathsFact: (),
             ClockFact: ClockOffset(0.0, 0.01),
             NeighboursFact: (),
             BranchFact: None,

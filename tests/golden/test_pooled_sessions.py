@@ -116,7 +116,7 @@ def test_read_only_client_cannot_enable_writes_for_other_clients(
         own = written if reads == LEADER else refused
         assert seen.pop("before") == refused
         assert seen == {statement: [refused, own] for statement in seen}
-        assert pooled.ask("names") == ["shop", "bill", "kbpg-read"]
+        assert pooled.ask("names") == ["shop", "bill", ""]
         assert pooled.errors() == []
 
 
@@ -146,10 +146,26 @@ def test_harmless_startup_parameters_are_ignored_and_others_refused(cluster: Clu
         }
 
 
-@pytest.mark.parametrize("isolation", ["idle", "strict"])
-def test_an_unreported_search_path_is_ignored_instead_of_varying(cluster: Cluster, isolation: str) -> None:
-    with cluster.pooler(isolation) as pooled:
+def test_idle_isolation_ignores_an_unreported_search_path(cluster: Cluster) -> None:
+    with cluster.pooler("idle") as pooled:
         assert pooled.ask("startup_search_path") == ['"$user", public'] * 2
+
+
+def test_a_startup_search_path_holds_whatever_an_earlier_transaction_did(cluster: Cluster) -> None:
+    with cluster.pooler("strict") as pooled:
+        seen = pooled.ask("search_paths")
+        assert seen == {statement: ["x", "x", '"$user", public'] for statement in seen}
+        assert len(seen) == 5
+
+
+def test_a_client_that_leaves_search_path_alone_keeps_its_server_connection(cluster: Cluster) -> None:
+    with cluster.pooler("strict") as pooled:
+        assert pooled.ask("backends_used") <= 3
+
+
+def test_a_failed_reset_closes_the_server_connection(cluster: Cluster) -> None:
+    with cluster.pooler("strict", REPLICA) as pooled:
+        assert pooled.ask("after_failed_reset") == [""] * 10
 
 
 def test_a_failed_copy_releases_its_server_connection(cluster: Cluster) -> None:

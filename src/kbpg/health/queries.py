@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
+from typing import ClassVar
 
 from kbpg.cluster.assessment.log_promise import LogTailFact
 from kbpg.cluster.assessment.queries import PostgresFact
@@ -49,6 +50,7 @@ from kbpg.services.machine import ClockFact, HardwareFact, SystemFact
 from kbpg.services.path_mtu import PathMtuFact
 from kbpg.services.patroni import ConfigFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact
+from kbpg.services.postgres import CHANGED_PATH_ERROR
 from kbpg.services.prepared_transactions import PREPARED_QUERY
 from kbpg.services.session_defaults import SESSION_DEFAULTS_QUERY
 from kbpg.services.sessions import SESSIONS_QUERY
@@ -253,27 +255,46 @@ class BuildTimeFact(ShellFact[float]):
             raise NotKnown(f"could not read the history of {self.image}") from None
 
 
+MATCHED_LINES = 50
+
+
 @dataclass(frozen=True)
-class UnknownStatementsFact(ContainerProbe[tuple[str, ...]]):
-    """PostgreSQL's most recent log lines about prepared statements that do not exist."""
+class _LogSearchFact(ContainerProbe[tuple[str, ...]]):
+    """The last `MATCHED_LINES` of PostgreSQL's recent log lines that match `pattern`."""
 
     container = PATRONI
+    pattern: ClassVar[str]
+    """For grep. It has no double quote, because Docker's log file escapes those."""
+    docker_options: ClassVar[tuple[str, ...]] = ()
 
     @property
     def shortcut(self) -> str:
         """Succeed only if no line matches, in the json-file driver's current file or the one before it."""
         readable = '[ "${log%-json.log}" != "$log" ] && [ -r "$log" ] && [ ! -e "$log.1.gz" ]'
         tail = f'tail -q -n {container.LOG_SCAN_LINES} "$log.1" "$log"'
-        return f"{readable} && ! {tail} | LC_ALL=C grep -aqF 'ERROR:  prepared statement '"
+        return f"{readable} && ! {tail} | LC_ALL=C grep -aq {shlex.quote(self.pattern)}"
 
     @property
     def script(self) -> str:
         """Return the script, which also succeeds if no line matches."""
-        read = shlex.join(container.docker_logs_command(PATRONI))
-        return f"{read} 2>&1 | LC_ALL=C grep -a 'ERROR:  prepared statement .* does not exist' | tail -n 50"
+        read = shlex.join(container.docker_logs_command(PATRONI, *self.docker_options))
+        return f"{read} 2>&1 | LC_ALL=C grep -a {shlex.quote(self.pattern)} | tail -n {MATCHED_LINES}"
 
     def parse(self, output: Output) -> tuple[str, ...]:
         return tuple(line for line in output.stdout.split("\n") if line)
+
+
+@dataclass(frozen=True)
+class UnknownStatementsFact(_LogSearchFact):
+    pattern = "ERROR:  prepared statement .* does not exist"
+
+
+@dataclass(frozen=True)
+class ChangedPathsFact(_LogSearchFact):
+    """One line for each server connection that the session reset has closed in the last minute."""
+
+    pattern = f"FATAL:  .*{CHANGED_PATH_ERROR}"
+    docker_options = ("--since", "1m")
 
 
 # --- SQL queries, run on every node and through every proxy ---
@@ -498,7 +519,7 @@ def checked_containers(context: Context, host: str) -> ContainersFact:
 def _docker_queries(context: Context, host: str) -> list[Fact[object]]:
     found = [NeighboursFact(checked_containers(context, host).names), SystemFact()]
     on_node = (
-        [UnknownStatementsFact(), *consensus_store(context).diagnosis_facts]
+        [UnknownStatementsFact(), ChangedPathsFact(), *consensus_store(context).diagnosis_facts]
         if host in context.db_names
         else []
     )

@@ -27,6 +27,8 @@ BLOCK_SIZE = 8 * KB
 
 AUTH_CONNECTIONS = 5
 """The most server connections that one PgBouncer keeps for its auth query; pgbouncer.ini.j2 sets the same limit."""
+CHANGED_PATH_ERROR = "search_path changed"
+"""In the error with which PgBouncer's session reset closes a server connection (session_reset.j2)."""
 SUPERUSER_CONNECTIONS = 10
 """The same for the cluster's superuser, in each database."""
 OTHER_CONNECTIONS = 5

@@ -98,7 +98,12 @@ def userlist_stage(context: Context) -> Stage:
 
 def _pgbouncer_resources(context: Context, host: Host, *, adopting: bool) -> list[Resource]:
     directory = ConfigDirectory(context, host, PGBOUNCER, host_paths(context).pgbouncer_dir, Impact.RELOAD)
-    fallback = render("pgbouncer/fallback.ini.j2", inventory=context.inventory, host=host)
+    fallback = render(
+        "pgbouncer/fallback.ini.j2",
+        inventory=context.inventory,
+        host=host,
+        tracks_search_path=_tracks_search_path(context),
+    )
     check = None if adopting else _validate_config  # it needs kbpg's own container
     files = [
         *directory.tls_files(),
@@ -236,9 +241,8 @@ def _tracks_search_path(context: Context) -> bool:
 def _container_spec(context: Context, host: Host) -> ContainerSpec:
     image = pgbouncer_image(context)
     ports = context.inventory.ports
-    # Only with this isolation does PgBouncer track an extra parameter per client
-    tracks = " tracks" if context.inventory.pgbouncer.isolation == "idle" else ""
-    tracks += " search_path" if tracks and _tracks_search_path(context) else ""
+    # PgBouncer reads track_extra_parameters only at startup
+    tracks = " tracks search_path" if _tracks_search_path(context) else " tracks"
     return ContainerSpec(
         name=PGBOUNCER,
         image=image.name,

@@ -94,7 +94,7 @@ def answers():
 
 
 LEFT = {
-    "settings": ("select set_config('search_path', '', false)", "show search_path", '"$user", public'),
+    "settings": ("select set_config('search_path', '', false)", "select current_schema::text", "public"),
     "timeouts": ("set statement_timeout = 12345", "show statement_timeout", "0"),
     "advisory locks": (
         "select pg_advisory_lock(1)",
@@ -228,6 +228,42 @@ def startup_search_path():
     ask(client, "set work_mem = '1MB'")
     until(lambda: ask(client, "show work_mem"), "4MB")
     return [before, ask(client, "show search_path")]
+
+
+def search_paths():
+    """Return the paths of a client with one in its startup packet, another such client, and a client without."""
+    found = {}
+    for statement in ("select 1", "set search_path = y", "reset search_path", "reset all", "discard all"):
+        first, second = (connect("keybuzz", options="-c search_path=x") for _ in range(2))
+        clients = (first, second, connect("keybuzz"))
+        found[statement] = []
+        for client in clients:
+            ask(first, statement)
+            time.sleep(0.1)  # until the reset has finished, the next client would get another connection
+            found[statement].append(ask(client, "show search_path").strip())
+    return found
+
+
+def backends_used():
+    client = connect("keybuzz")
+    pids = set()
+    for _ in range(30):
+        with client.transaction():
+            ask(client, "set local search_path = x")
+            pids.add(ask(client, "select pg_backend_pid()"))
+        time.sleep(0.02)
+    return len(pids)
+
+
+def after_failed_reset():
+    """Return what another client sees of a setting. A replica rejects the reset's queries as serializable."""
+    first, second = connect("keybuzz_ro"), connect("keybuzz_ro")
+    seen = []
+    for _ in range(10):
+        ask(first, "set app.tenant = 'a'; set default_transaction_isolation = serializable")
+        time.sleep(0.05)
+        seen.append(ask(second, "select coalesce(current_setting('app.tenant', true), '')"))
+    return seen
 
 
 def failed_copies():

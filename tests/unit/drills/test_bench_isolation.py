@@ -5,8 +5,7 @@ import pytest
 from isolation import beside, ways
 
 OTHERS = "[databases]\nshop = port=5432\n\n[pgbouncer]\n"
-TRACKS = "track_extra_parameters = IntervalStyle, default_transaction_read_only\n"
-IDLE = f"{OTHERS}server_check_query = RESET ALL\nserver_check_delay = 0.005\nserver_round_robin = 1\n{TRACKS}"
+IDLE = f"{OTHERS}server_check_query = RESET ALL\nserver_check_delay = 0.005\nserver_round_robin = 1\n"
 STRICT = f"{OTHERS}server_reset_query = RESET ALL\nserver_reset_query_always = 1\nserver_check_delay = 10\n"
 
 

@@ -43,6 +43,7 @@ from kbpg.health.checks.contents import CONTENT_CHECKS
 from kbpg.health.diagnose import run_checks
 from kbpg.health.finding import Action, Finding, Severity
 from kbpg.health.queries import (
+    ChangedPathsFact,
     DiskUsage,
     LogsFact,
     NeighboursFact,
@@ -998,6 +999,18 @@ def php(scenario: Scenario) -> None:
     scenario.report("db-1", UnknownStatementsFact(), lines)
 
 
+def changed_paths(scenario: Scenario, count: int = 50) -> None:
+    error = 'FATAL:  unrecognized configuration parameter "search_path changed"'
+    line = f"2026-01-02 03:04:05.678 UTC [71] (client backend) shop\t{error}"
+    scenario.report("db-1", ChangedPathsFact(), (line,) * count)
+
+
+def test_an_occasional_change_of_search_path_is_no_finding() -> None:
+    scenario = Scenario()
+    changed_paths(scenario, 49)
+    assert not scenario.diagnose().findings
+
+
 def bypass_haproxy(scenario: Scenario) -> None:
     pooler = scenario.get("proxy-1", scenario.ask.pooler)
     databases = tuple(
@@ -1519,6 +1532,7 @@ CASES: tuple[tuple[Break, list[tuple[str, str]], Severity, Action | None], ...] 
     (waiting, [("proxy-1", "pgbouncer-waiting")], WARNING, None),
     (left_over, [("proxy-1", "session-left-over")], WARNING, Action.RECONNECT_POOLER),
     (php, [("cluster", "statement-unknown")], WARNING, None),
+    (changed_paths, [("db-1", "search-path-changed")], WARNING, None),
     (bypass_haproxy, [("proxy-1", "pgbouncer-target")], CRITICAL, Action.APPLY_STEP),
     (no_function, [("cluster", "pgbouncer-auth-query")], CRITICAL, Action.APPLY_STEP),
     (no_vectors, [("proxy-1", "vector-unusable")], CRITICAL, None),

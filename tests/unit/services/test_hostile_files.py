@@ -199,8 +199,7 @@ def read_pgbouncer(inventory: Inventory, found: dict[str, dict[str, str]], tls: 
         assert pairs["host"] == "127.0.0.1"
         assert pairs["port"] == str(inventory.ports.replicas if reads else inventory.ports.primary)
         assert pairs.get("dbname") == (name.removesuffix("_ro") if reads else None)
-        assert pairs.get("connect_query") == ("set default_transaction_read_only to on" if reads else None)
-        assert pairs.get("application_name") == ("kbpg-read" if reads else None)
+        assert pairs.get("connect_query", "").endswith("set default_transaction_read_only to on") == reads
     limited = {role.name for role in inventory.roles if role.connection_limit}
     assert set(found["users"]) == {"pgbouncer_auth", inventory.cluster.superuser, *limited}
     asked = [found["pgbouncer"][f"{side}_tls_sslmode"] for side in ("client", "server")]

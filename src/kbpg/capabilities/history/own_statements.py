@@ -10,9 +10,10 @@ from kbpg.services.layout import REPLICATION_USER, REWIND_USER
 _SERVICE_ROLES = (POOLER_ROLE, METRICS_ROLE, REPLICATION_USER, REWIND_USER)
 _ADMINISTRATIVE = re.compile(r"(?i)\Wpg_|^(set|show) ")
 _SESSION_RESET = re.compile(
-    r"(CLOSE ALL|SET SESSION AUTHORIZATION DEFAULT|RESET ALL|UNLISTEN \*|DISCARD TEMP|DISCARD SEQUENCES)$"
-    r"|SELECT pg_catalog\.(pg_advisory_unlock_all|set_config|pg_terminate_backend)\("
-    r"|SET application_name=|set default_transaction_read_only to "
+    r"((CLOSE|DEALLOCATE|RESET) ALL|UNLISTEN \*|DISCARD TEMP|DISCARD SEQUENCES)$"
+    r"|(RE)?SET SESSION AUTHORIZATION( DEFAULT)?$"
+    r"|SELECT pg_catalog\.(pg_advisory_unlock_all|set_config|current_setting|pg_terminate_backend)\("
+    r"|SET (application_name|exit_on_error|default_transaction_read_only)=|set default_transaction_read_only to "
 )
 """PgBouncer runs these as each client's role."""
 _PROBES = (

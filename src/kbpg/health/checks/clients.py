@@ -7,7 +7,7 @@ from kbpg.engine.model import CLUSTER
 from kbpg.health.check import NO_SINGLE_PRIMARY, Check, Observation
 from kbpg.health.checks.sessions import sessions_on
 from kbpg.health.finding import Action, Repair, Severity
-from kbpg.health.queries import UnknownStatementsFact
+from kbpg.health.queries import MATCHED_LINES, ChangedPathsFact, UnknownStatementsFact
 from kbpg.health.snapshot import Snapshot
 from kbpg.services.compat_running_nodes import LOGIN_IN_LOG_PREFIX
 
@@ -74,6 +74,17 @@ def check_unknown_prepared_statements(snapshot: Snapshot) -> Iterable[Observatio
         )
 
 
+def check_changed_search_paths(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the nodes on which that happens often enough to slow clients down."""
+    for host, lines in snapshot.on_nodes(ChangedPathsFact()).items():
+        if len(lines) >= MATCHED_LINES:
+            yield Observation(
+                host,
+                f"at least {len(lines)} server connections were closed for that reason in the last minute",
+                lines[-EVIDENCE_LINES:],
+            )
+
+
 CLIENT_CHECKS = (
     Check(
         "session-left-over",
@@ -92,5 +103,15 @@ CLIENT_CHECKS = (
         "changes are lost, and many applications do not notice",
         "connect with the options that {kbpg} uri --format php prints (docs/applications.md)",
         check_unknown_prepared_statements,
+    ),
+    Check(
+        "search-path-changed",
+        "PgBouncer clients set or reset search_path",
+        Severity.WARNING,
+        "before PostgreSQL 18, each such transaction costs a new server connection, so that no client gets another's "
+        "schema; the causes are a search_path in the connection string, SET without LOCAL, RESET ALL and DISCARD ALL",
+        "put the path in the role's settings in the inventory and run {kbpg} apply-all; then remove the cause from "
+        "the application (docs/applications.md#search_path)",
+        check_changed_search_paths,
     ),
 )

@@ -65,9 +65,9 @@ LOG_SCAN_LINES = 2000
 _CONNECTION_LOG_LINE = re.compile(CONNECTION_LOG_PATTERN)
 
 
-def docker_logs_command(name: str) -> list[str]:
+def docker_logs_command(name: str, *options: str) -> list[str]:
     """Return the command that prints enough of the log for `filter_log_tail`."""
-    return logs_command(name, "--tail", str(LOG_SCAN_LINES))
+    return logs_command(name, "--tail", str(LOG_SCAN_LINES), *options)
 
 
 def filter_log_tail(text: str, lines: int) -> list[str]:
