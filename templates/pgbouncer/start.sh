@@ -6,6 +6,7 @@ set -u
 address=$1 port=$2 process=${3:-}
 directory=/run/pgbouncer${process:+/$process}
 configuration=$directory/pgbouncer.ini
+userlist=/run/pgbouncer/userlist.txt # see logins.sh
 pgbouncer=$$
 interval=0.5
 failures_to_leave=6 successes_to_return=6
@@ -13,7 +14,11 @@ read_lifetime=60 # server_lifetime in pgbouncer.ini
 
 # The arguments are further files. Later definitions of a database replace earlier ones.
 write_configuration() {
-    printf '%%include /etc/pgbouncer/%s\n' pgbouncer.ini ${process:+"$process.ini"} "$@" > "$configuration.new"
+    {
+        echo '%include /etc/pgbouncer/pgbouncer.ini'
+        echo "auth_file = $userlist"
+        for file in ${process:+"$process.ini"} "$@"; do echo "%include /etc/pgbouncer/$file"; done
+    } > "$configuration.new"
     mv "$configuration.new" "$configuration"
 }
 
@@ -85,11 +90,21 @@ expire_read_connections() {
     console "SET server_lifetime = $age" > /dev/null
 }
 
+# Until PgBouncer runs, SIGHUP would end it.
+await_pgbouncer() {
+    until [ -S "$directory/.s.PGSQL.$port" ]; do sleep 0.1; done
+}
+
+# One of the processes does this for all. If it exits, another takes over.
+follow_roles() {
+    await_pgbouncer
+    exec flock /run/pgbouncer/logins.lock bash /etc/pgbouncer/logins.sh "$configuration"
+}
+
 follow_haproxy() {
     local route=local state='' successes=0 failures=0 replicas='' previous_replicas='' replica_left=''
     trap '' PIPE
-    # Until PgBouncer runs, SIGHUP would end it
-    until [ -S "$directory/.s.PGSQL.$port" ]; do sleep 0.1; done
+    await_pgbouncer
     mkfifo "$directory/timer"
     while :; do
         read -r -t "$interval" <> "$directory/timer" # sleeps without starting a process
@@ -104,5 +119,7 @@ until socat -u /dev/null "UDP4-SENDTO:127.0.0.1:9,bind=$address" 2> /dev/null; d
 # Unlike HAProxy, it does not raise its own limit of open files
 ulimit -n "$(ulimit -Hn)"
 write_configuration
+[ -e "$userlist" ] || ln -sf /etc/pgbouncer/userlist.txt "$userlist"
 follow_haproxy &
+follow_roles &
 exec pgbouncer "$configuration"

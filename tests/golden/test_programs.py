@@ -154,7 +154,7 @@ def test_lookup_function_matches_the_template_and_hides_excluded_roles(postgres:
     sql(postgres, f"ALTER ROLE {superuser} PASSWORD 'x';\n")
     for _ in range(2):
         sql(postgres, "BEGIN;\n" + files["sql/pgbouncer_auth.sql"] + "COMMIT;\n")
-    source = "FROM pg_proc WHERE oid = 'pgbouncer.user_lookup(text)'::regprocedure;\n"
+    source = "FROM pg_proc WHERE oid = 'pgbouncer.user_lookup(text, boolean)'::regprocedure;\n"
     assert sql(postgres, "SELECT prosrc " + source) == files["sql/pgbouncer_user_lookup.body.sql"]
     assert sql(postgres, "SELECT prosecdef, proconfig, proacl " + source) == (
         't|{"search_path=pg_catalog, pg_temp"}|{'
@@ -170,6 +170,9 @@ def test_lookup_function_matches_the_template_and_hides_excluded_roles(postgres:
     assert set(sql(postgres, f"SET ROLE pgbouncer_auth;\n{asked}\n").split()) == allowed
     assert sql(postgres, "SELECT count(*) FROM pgbouncer.user_lookup('nobody');\n") == "0"
     assert (
-        sql(postgres, "SELECT has_function_privilege('app', 'pgbouncer.user_lookup(text)', 'EXECUTE');\n")
+        sql(
+            postgres,
+            "SELECT has_function_privilege('app', 'pgbouncer.user_lookup(text, boolean)', 'EXECUTE');\n",
+        )
         == "f"
     )

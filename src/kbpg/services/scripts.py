@@ -33,10 +33,14 @@ SUPERVISOR = StartupScript(
 )
 """Runs HAProxy or PgBouncer, and ends the container if it hangs: docs/adr/0038-proxy-supervision.md."""
 PGBOUNCER_LAUNCHER = StartupScript(
-    "pgbouncer/start.sh", "b523cbb3a7a9bd53799ef168546c179851d9e421d36231a47d1ee4968bfeddd9"
+    "pgbouncer/start.sh", "3f264684f81288461d7cb6e5977807577ca57570b8d4f7558ccb18945b077e39"
 )
 """Starts PgBouncer, and chooses the HAProxy that it connects to."""
+PGBOUNCER_LOGINS = StartupScript(
+    "pgbouncer/logins.sh", "2c2e8476a84ae0691afebc053644bf9d8790bd7c77cd77b3906e078af327f61e"
+)
+"""Gives PgBouncer the changes to its roles that were made with SQL."""
 PGBOUNCER_PROCESSES = StartupScript(
     "pgbouncer/processes.sh", "75f67de8614998535e03006dd46d41628b1fb6ec1fa73b843d71da9b2c326f6f"
 )
-"""Runs the two scripts above once for each process, if there are several."""
+"""Runs the scripts above once for each process, if there are several."""

@@ -36,7 +36,13 @@ from kbpg.services import pgbouncer
 from kbpg.services.client_limit import SPARE_FILES, client_limit, client_limit_facts
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running, signal_container_command
 from kbpg.services.layout import PGBOUNCER, host_paths
-from kbpg.services.scripts import PGBOUNCER_LAUNCHER, PGBOUNCER_PROCESSES, SUPERVISOR, StartupScript
+from kbpg.services.scripts import (
+    PGBOUNCER_LAUNCHER,
+    PGBOUNCER_LOGINS,
+    PGBOUNCER_PROCESSES,
+    SUPERVISOR,
+    StartupScript,
+)
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
 from kbpg.steps import keepalived
@@ -148,8 +154,8 @@ def stop_after_transactions(runtime: Runtime, interruption: Interruption) -> Non
 
 def _scripts(inventory: Inventory) -> list[StartupScript]:
     if inventory.pgbouncer.processes == 1:
-        return [SUPERVISOR, PGBOUNCER_LAUNCHER]
-    return [SUPERVISOR, PGBOUNCER_LAUNCHER, PGBOUNCER_PROCESSES]
+        return [SUPERVISOR, PGBOUNCER_LAUNCHER, PGBOUNCER_LOGINS]
+    return [SUPERVISOR, PGBOUNCER_LAUNCHER, PGBOUNCER_LOGINS, PGBOUNCER_PROCESSES]
 
 
 def _process_files(directory: ConfigDirectory) -> list[File]:
@@ -251,7 +257,7 @@ def _container_spec(context: Context, host: Host) -> ContainerSpec:
         mounts=(f"{host_paths(context).pgbouncer_dir}:/etc/pgbouncer:ro",),
         stop_timeout=STOP_TIMEOUT,
         restart_for=" ".join(script.revision for script in _scripts(context.inventory)) + tracks,
-        tmpfs=(tmpfs_mount("/run/pgbouncer", 1),),  # its Unix socket
+        tmpfs=(tmpfs_mount("/run/pgbouncer", 1),),  # its Unix socket, and the files of logins.sh
         health=DockerHealthCheck(_health_command(host.address, ports.pgbouncer)),
         memory=pgbouncer_memory_limit(context.inventory),
         open_files=required_open_files(context.inventory),

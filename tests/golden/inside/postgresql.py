@@ -85,7 +85,7 @@ def lookup(connection, superuser, script):
         connection.execute(SQL("CREATE ROLE {} SUPERUSER LOGIN PASSWORD 'x'").format(name))
         connection.execute(SQL("SET LOCAL SESSION AUTHORIZATION {}").format(name))
         connection.execute(script.encode())
-        where = "FROM pg_proc WHERE oid = 'pgbouncer.user_lookup(text)'::regprocedure"
+        where = "FROM pg_proc WHERE oid = 'pgbouncer.user_lookup(text, boolean)'::regprocedure"
         made = connection.execute(f"SELECT prosrc, pg_get_userbyid(proowner) {where}").fetchone()
         connection.execute("SET LOCAL SESSION AUTHORIZATION pgbouncer_auth")
         asked = "SELECT uname FROM pgbouncer.user_lookup(%s)"

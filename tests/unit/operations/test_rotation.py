@@ -86,7 +86,7 @@ def assert_in_force(scenario: Scenario, before: str, *names: str) -> None:
 
 
 TOGETHER = (*(word for word in rotation.ROTATABLE_PASSWORDS if word != "raft"), "role", "reporting")
-ACTS = 38
+ACTS = 42
 """The number of changes in a rotation of these passwords, which one test verifies. Raft's is tested separately."""
 EVERY = (*TOGETHER[:-2], "POSTGRES_ROLE_REPORTING_PASS")
 

@@ -1,7 +1,8 @@
 """PgBouncer's userlist.txt: the password of its auth role, and verifiers of the roles whose passwords kbpg has.
 
 Roles in the file can log in while there is no primary; all others are looked up in PostgreSQL with auth_query. The
-file takes precedence over PostgreSQL, so it must track changes there, such as a new password or NOLOGIN.
+file takes precedence over PostgreSQL, so it must track changes there, such as a new password or NOLOGIN. Between
+kbpg's runs, templates/pgbouncer/logins.sh does that with a corrected copy in the container.
 
 A role is never removed from the file. Until it restarts, PgBouncer 1.24 does not look up a role that it has ever read
 from the file (`dynamic_passwd`, loader.c and objects.c), and treats a removed one as having an empty password. So a
@@ -29,6 +30,10 @@ from kbpg.steps.resources.files import File
 
 UNMATCHABLE_VERIFIER = f"SCRAM-SHA-256$4096:{'A' * 22}==${'A' * 43}=:{'A' * 43}="
 """A verifier whose keys are all zeros; no known password produces them."""
+CURRENT_FILE = f"/run/pgbouncer/{USERLIST}"
+"""The file that PgBouncer reads: a link to kbpg's, or the corrected copy."""
+RESTORE_LINK = ("flock", "/run/pgbouncer", "ln", "-sf", f"/etc/pgbouncer/{USERLIST}", CURRENT_FILE)
+"""Discards the corrected copy. The lock keeps logins.sh from installing one that it made from the previous file."""
 
 
 @dataclass(frozen=True)
@@ -42,16 +47,21 @@ class Userlist:
 
 @dataclass(frozen=True)
 class UserlistFact(ShellFact[Userlist | None]):
-    """The file at `path`, without any password or verifier; None if it does not exist."""
+    """The file at `path`, without any password or verifier; None if it does not exist.
+
+    The verifiers are those of the corrected copy, if a running PgBouncer has one.
+    """
 
     path: str
+    asks_docker = True
 
     @property
     def script(self) -> str:
         path = shlex.quote(self.path)
+        current = f"timeout 15 docker exec {PGBOUNCER} tail -n +2 {CURRENT_FILE} 2>/dev/null"
         hashed = [
-            f"{{ printf %s '{SECRET_DIGEST_KEY}'; {part} {path}; }} | sha256sum"
-            for part in ("head -n 1", "tail -n +2")
+            f"{{ printf %s '{SECRET_DIGEST_KEY}'; {part}; }} | sha256sum"
+            for part in (f"head -n 1 {path}", f"{current} || tail -n +2 {path}")
         ]
         names = rf"""sed -n '2,$s/^"\(.*\)" "[^"]*"$/\1/p' {path}"""
         return f"[ -e {path} ] || exit {NOT_FOUND_STATUS}; {' && '.join(hashed)} && {names}"
@@ -121,6 +131,8 @@ class AuthUserEntry(File):
             super().fix(runtime, change)
         except NotKnown as reason:
             raise NotConverged(f"could not write {self.path}: {reason.reason}", hint="kbpg status") from None
+        # This fails if PgBouncer is not running, and then there is no copy
+        runtime.host.run(["docker", "exec", PGBOUNCER, *RESTORE_LINK], check=False)
 
     def _render_file(self, facts: Facts) -> bytes:
         return render_auth_user_line(self._context) + self._render_verifier_lines(facts)

@@ -6,8 +6,9 @@ ALTER SCHEMA pgbouncer OWNER TO "dba";
 REVOKE ALL ON SCHEMA pgbouncer FROM PUBLIC;
 GRANT USAGE ON SCHEMA pgbouncer TO pgbouncer_auth;
 -- CREATE OR REPLACE would reject a different result type, and would keep unwanted privileges
-DROP FUNCTION IF EXISTS pgbouncer.user_lookup(pg_catalog.text);
-CREATE FUNCTION pgbouncer.user_lookup(i_username pg_catalog.text, OUT uname pg_catalog.text, OUT phash pg_catalog.text)
+DROP FUNCTION IF EXISTS pgbouncer.user_lookup(pg_catalog.text), pgbouncer.user_lookup(pg_catalog.text, boolean);
+CREATE FUNCTION pgbouncer.user_lookup(
+    i_username pg_catalog.text, i_in_userlist boolean DEFAULT false, OUT uname pg_catalog.text, OUT phash pg_catalog.text)
   RETURNS SETOF record
   LANGUAGE sql STABLE SECURITY DEFINER
   SET search_path = pg_catalog, pg_temp
@@ -20,6 +21,6 @@ AS $kbpg$
      AND r.rolpassword LIKE 'SCRAM-SHA-256$%'
      AND (r.rolname OPERATOR(pg_catalog.=) 'dba' OR NOT (r.rolsuper OR r.rolreplication))
 $kbpg$;
-ALTER FUNCTION pgbouncer.user_lookup(pg_catalog.text) OWNER TO "dba";
-REVOKE ALL ON FUNCTION pgbouncer.user_lookup(pg_catalog.text) FROM PUBLIC;
-GRANT EXECUTE ON FUNCTION pgbouncer.user_lookup(pg_catalog.text) TO pgbouncer_auth;
+ALTER FUNCTION pgbouncer.user_lookup(pg_catalog.text, boolean) OWNER TO "dba";
+REVOKE ALL ON FUNCTION pgbouncer.user_lookup(pg_catalog.text, boolean) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION pgbouncer.user_lookup(pg_catalog.text, boolean) TO pgbouncer_auth;
