@@ -10,7 +10,7 @@ cluster:
   # Patroni's scope: lower-case letters, digits, _ and -. Cannot be changed after install.
   name: keybuzz
   # Require a confirmation for an outdated inventory, and for changes such as removing a host or a backup repository
-  # (docs/teams.md). Without this key: false.
+  # (docs/teams.md).
   protect: true
   # Patroni's namespace in the consensus store. kbpg upgrade finish sets it; it cannot be changed by hand.
   #namespace: null
@@ -41,7 +41,7 @@ cluster:
   # Patroni before 4.0 has no quorum commit and uses named synchronous standbys instead (synchronous_mode: true).
   #synchronous: strict
   # Whether the primary keeps accepting writes without a quorum in the consensus store, as long as it reaches Patroni
-  # on every other db host. Without this key, it does not.
+  # on every other db host.
   failsafe_mode: true
 
 # File with role names and passwords. Step 00 generates them and never overwrites them.
@@ -52,8 +52,7 @@ versions:
   #postgresql: 16
   # 3.3 (3.3.6 or newer) or 4.x.
   #patroni: 5.0.0
-  # The default is 0.8.1, in which vacuum can corrupt HNSW indexes, and for which kbpg keeps
-  # max_parallel_maintenance_workers at 0 (CVE-2026-3172).
+  # A change updates the extension in the inventory's databases.
   pgvector: 0.8.7
   # A version such as 2.60.0 pins it. null: the newest that passes a self-test; image updates move it forward.
   #pgbackrest: null
@@ -70,7 +69,7 @@ versions:
 
 # How quickly a failure leads to a failover: a preset for the timers of Patroni, HAProxy and PgBouncer.
 #   instant   after the primary is unresponsive for 10 s; health checks every 0.5 s; needs spare CPU time
-#   fast      20 s; checks every 0.5 s; the default if this key is omitted
+#   fast      20 s; checks every 0.5 s
 #   balanced  30 s; checks every second
 #   tolerant  60 s; checks every 2 s; a crashed PostgreSQL gets a minute to restart on the same host
 # docs/inventory.md lists each preset's keys and its predicted recovery times.
@@ -170,7 +169,7 @@ haproxy:
   #read_fallback: primary
   # How a replica is chosen for a new connection to ports.replicas (PgBouncer's connections always use all replicas):
   #   source      by client address, so that query cancellation works with every driver
-  #   leastconn   the one with the fewest connections; the default if this key is omitted
+  #   leastconn   the one with the fewest connections
   #   roundrobin  each in turn, however long their connections last
   # With the last two, one client's connections are spread over all replicas, so an encrypted cancel request
   # (Npgsql, asyncpg, libpq 17) may not reach the replica that runs the query.
@@ -206,8 +205,8 @@ pgbouncer:
   # How long clients are paused at most while open transactions finish before a planned restart; up to a quarter of
   # query_wait_timeout. null: 15, or that quarter if it is less.
   #transaction_wait: null
-  # Whether the superuser may connect through PgBouncer.
-  #superuser_access: true
+  # Whether the superuser may connect through PgBouncer; the default is false.
+  superuser_access: true
   # When the session state (settings, locks, temporary tables) of a server connection is reset:
   #   strict  after every transaction, at the cost of a round trip
   #   idle    only after it was idle briefly, so another client can see a session's settings, such as a tenant id for
@@ -353,13 +352,13 @@ build:
   #apt_sources: []
   # Which of kbpg's patches Patroni gets (docs/patroni.md):
   #   auto   only those that this inventory needs: none with consensus: etcd and failover: fast
-  #   true   all of them, which saves about a second in a failover; the default if this key is omitted
+  #   true   all of them, which saves about a second in a failover
   #   false  none, which is unsafe with Raft, and needs a ttl of 20 s or more
-  #patch_patroni: true
+  #patch_patroni: auto
   # Any text; a change rebuilds the images. `kbpg images update` and `kbpg images rollback` set it.
   #revision: ""
   # Base images; null: derived from the versions (python:3.12-slim-trixie,
-  # pgvector/pgvector:0.8.1-pg16-trixie, debian:trixie-slim). NAME:TAG@sha256:DIGEST pins one.
+  # pgvector/pgvector:0.8.7-pg16-trixie, debian:trixie-slim). NAME:TAG@sha256:DIGEST pins one.
   images:
     #python: null
     #pgvector: null
@@ -376,8 +375,8 @@ prepare:
   # off: daemon.json is left unchanged.
   #live_restore: managed
   # managed: nftables rules close kbpg's internal ports to other machines, and leave SSH and the proxies' client ports
-  # open (docs/firewall.md); off: no rules, the default if this key is omitted.
-  #firewall: off
+  # open (docs/firewall.md); off: no rules.
+  #firewall: managed
   # With managed, the networks that may connect to the proxies, such as [10.20.0.0/16, 10.30.0.7]; null: everyone.
   #allowed_clients: null
   # Disk space that must be free under base_dir.

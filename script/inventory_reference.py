@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 PRESET_INTRODUCTION = f"""\
 ## Failover presets
 
-`failover` selects the preset. In a new inventory, and without this key, the preset is
+`failover` selects the preset. The default is
 `{DEFAULT_PRESET}`. A preset provides the defaults of the keys below, and a key that you set overrides it.
 Failover from an unresponsive primary takes about `ttl`. Longer timers tolerate longer network interruptions
 and virtual machine pauses without a failover: [measurements](benchmarks.md#unnecessary-failovers).

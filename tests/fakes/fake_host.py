@@ -15,8 +15,10 @@ from kbpg.common.errors import CommandFailed, HostError
 from kbpg.engine.transport.host import DEFAULT_TIMEOUT, RELEASE_TIMEOUT, Output, ShellQuery, Writer
 from kbpg.engine.transport.settings import HeldLock
 from kbpg.engine.transport.tunnel import PortForward
+from kbpg.operations.lockouts import PeersFact
 from kbpg.services.path_mtu import PathMtuFact
 from kbpg.services.volumes import DataInUseFact, MissingLinkTargetFact
+from kbpg.steps.resources.firewall import RulesFact
 
 Program = Callable[["FakeHost", Sequence[str], bytes], Output]
 """A fake program. It receives the host, its arguments without its name, and all of its standard input."""
@@ -24,7 +26,7 @@ Program = Callable[["FakeHost", Sequence[str], bytes], Output]
 Answer = Callable[["FakeHost", Any], Output]
 """Answers the queries of one type from the host's state."""
 
-SILENT_BY_DEFAULT = (PathMtuFact, MissingLinkTargetFact, DataInUseFact)
+SILENT_BY_DEFAULT = (RulesFact, PeersFact, PathMtuFact, MissingLinkTargetFact, DataInUseFact)
 """Queries of many commands, which print nothing unless a test answers them."""
 
 

@@ -132,7 +132,8 @@ from kbpg.steps.s00_credentials import CredentialsFact, StoredFact
 
 INVENTORY = """\
 cluster: {name: test}
-prepare: {sysctls: report, clock: report}
+prepare: {sysctls: report, clock: report, firewall: off}
+versions: {pgvector: 0.8.1}
 backup: {repositories: [{type: directory, path: /srv/backup}], encrypt: false}
 db:
   - {name: db-1, address: 192.0.2.1}

@@ -30,6 +30,7 @@ BASE: dict[str, Any] = {
         "load_balancer": "lb",
     },
     "versions": {"patroni": "4.1.5", "pgvector": "0.8.1", "python": "3.12"},
+    "pgbouncer": {"superuser_access": True},
     "postgresql": {
         "mounts": ["/srv/backup"],
         "locale": "C.UTF-8",

@@ -50,6 +50,7 @@ from kbpg.steps.rotation import ALL_ROTATION_STEPS
 
 INVENTORY = f"""
 cluster: {{name: kb}}
+pgbouncer: {{superuser_access: true}}
 roles:
   - {{name: reporting}}
 {HOSTS}"""

@@ -24,7 +24,7 @@ from tests.conftest import LOOPBACK
 
 from kbpg.drills.lab.lab import status
 from kbpg.drills.lab.standin import local_name, stand_in_name
-from kbpg.drills.lab.standin_postgresql import pgvector_tag
+from kbpg.drills.lab.standin_postgresql import CURRENT_PGVECTOR, pgvector_tag
 from kbpg.inventory.services import DEFAULT_MODE
 from kbpg.services.saved_logs import RETIRED_PREFIX
 
@@ -63,7 +63,7 @@ def host_addresses(directory: Path) -> dict[str, str]:
 
 def public_pgvector_image(settings):
     versions = settings.get("versions") or {}
-    return pgvector_tag(versions.get("postgresql", 16), versions.get("pgvector", "0.8.1"))
+    return pgvector_tag(versions.get("postgresql", 16), versions.get("pgvector", CURRENT_PGVECTOR))
 
 
 def select_pgvector_image(settings, before):
@@ -99,8 +99,7 @@ class Lab:
 
     @property
     def pgvector(self) -> str:
-        """Return the pgvector version in the lab's inventory, which defaults to 0.8.1."""
-        return str((self.settings.get("versions") or {}).get("pgvector", "0.8.1"))
+        return str((self.settings.get("versions") or {}).get("pgvector", CURRENT_PGVECTOR))
 
     @property
     def major(self) -> int:
@@ -241,7 +240,9 @@ class Lab:
 
     def rest(self, host: str, path: str = "/patroni") -> dict[str, Any]:
         """Query Patroni's REST API, with or without TLS. The body is returned for error statuses too."""
-        if self.settings["prepare"].get("firewall") == "managed":  # which does not admit this machine
+        if (
+            self.settings["prepare"].get("firewall", "managed") == "managed"
+        ):  # which does not admit this machine
             body = self.sh(host, f"curl -s -m 3 {self.curl(host, REST, path)}", check=False)
             if not body:
                 raise ConnectionError(f"Patroni on {host} did not respond")

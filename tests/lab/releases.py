@@ -51,6 +51,8 @@ def install_release(cluster, commit, source):
     def remove_newer_keys(settings):
         del settings["cluster"]["protect"], settings["roles"], settings["haproxy"]
         settings["build"].pop("patch_patroni", None)
+        if not settings["cluster"]["failsafe_mode"]:
+            del settings["cluster"]["failsafe_mode"]
 
     extract_release(commit, source)
     use_base_image_with_ca_bundle(cluster)

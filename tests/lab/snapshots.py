@@ -28,7 +28,21 @@ def without_optional_services(settings):
     """A layout adds those that its tests need."""
     for section in ("backup", "monitoring", "query_history"):
         del settings[section]
-    settings.pop("pgbouncer", None)  # some tests use the superuser's pool
+
+
+def with_test_settings(lab):
+    """Tests connect to every port from this machine, and some use the superuser's pool."""
+    lab.set("prepare", firewall="off")
+    lab.set("pgbouncer", superuser_access=True)
+    # Defaults, spelled out for the earlier releases that some tests install
+    lab.set("cluster", protect=True, failsafe_mode=True)
+    lab.set("haproxy", balance="source")
+    lab.set("build", patch_patroni="auto")
+
+
+def with_default_access(settings):
+    """The firewall, and no superuser in PgBouncer."""
+    del settings["prepare"]["firewall"], settings["pgbouncer"]["superuser_access"]
 
 
 def with_backups(lab):
@@ -57,7 +71,9 @@ def with_etcd(lab):
 
 def as_earlier_releases_wrote(settings):
     """Raft, with all patches and `instant`."""
-    del settings["consensus"], settings["build"]["patch_patroni"], settings["cluster"]["failsafe_mode"]
+    del settings["consensus"]
+    settings["build"]["patch_patroni"] = True
+    settings["cluster"]["failsafe_mode"] = False
     settings["failover"] = "instant"
 
 
@@ -168,6 +184,7 @@ def empty_hosts(directory, layout="default", reset=reboot):
     subprocess.run(["sh", "-c", KEEP_IMAGES], check=True)
     lab.everywhere(f"rm -rf /srv/*; install -d -o 999 -g 999 -m 700 {TABLESPACES}")
     lab.edited(lab.inventory, without_optional_services)
+    with_test_settings(lab)
     LAYOUTS[layout](lab)
     return lab
 

@@ -21,7 +21,8 @@ RELEASES = [
     "5.0.0",
 ]
 INVENTORY = parse(
-    "{cluster: {name: test}, db: [{name: a, address: 192.0.2.1}], proxies: [{name: p, address: 192.0.2.2}]}",
+    "{cluster: {name: test}, build: {patch_patroni: true}, "
+    "db: [{name: a, address: 192.0.2.1}], proxies: [{name: p, address: 192.0.2.2}]}",
     "inventory.yaml",
 )
 

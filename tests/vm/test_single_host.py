@@ -35,7 +35,7 @@ def write_inventory(guest):
     kbpg(guest, "init", f"--db={NAME}={guest.address}", "--combined", "--user=root")
     path = guest.directory / "inventory.yaml"
     settings = yaml.safe_load(path.read_text())
-    assert settings["prepare"] == {"firewall": "managed"}
+    assert settings["prepare"] is None
     settings["ssh"] |= {"key": SSH_KEY_FILE, "known_hosts": guest.known_hosts.name, "connect_timeout": 60}
     settings["versions"]["pgvector"] = GUEST_PGVECTOR
     settings["build"] |= asdict(detect_build_settings(guest.directory, GUEST_PGVECTOR_IMAGE, print))

@@ -49,7 +49,9 @@ class Situation(Enum):
     MISSING_CREDENTIALS = "The credentials file does not exist."
     SUPERSEDED_SECRETS = "A secret that the command uses has been [replaced from elsewhere](teams.md)."
     OUTDATED_INVENTORY = "The inventory would revert newer changes to a [protected cluster](teams.md)."
-    UNCONFIRMED_CHANGE = "The inventory has a change that `cluster.protect` covers, and it is not confirmed."
+    UNCONFIRMED_CHANGE = (
+        "A change that `cluster.protect` covers, or that locks out a client, is not confirmed."
+    )
     UNAPPLIED_CONSENSUS = "The inventory names another consensus store, and the migration has not begun."
     UNUSABLE_PEER_FILE = "The other site's inventory is missing, or does not match this one."
 

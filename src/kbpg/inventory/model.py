@@ -244,7 +244,6 @@ class OwnRole(Section):
 
 
 DEFAULT_PRESET: Final = "fast"
-"""The preset of an inventory without `failover`. New inventories set the key explicitly (inventory.yaml)."""
 
 PRESETS: Mapping[str, Mapping[str, Mapping[str, int]]] = {
     "instant": {

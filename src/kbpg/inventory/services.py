@@ -135,8 +135,8 @@ class Build(Section):
         (), description="additional sources for packages and postgresql.extension_packages"
     )
     patch_patroni: BooleanOrAuto = Field(
-        True,
-        description="which of kbpg's [patches](patroni.md) Patroni gets. auto, which kbpg init writes: only those "
+        "auto",
+        description="which of kbpg's [patches](patroni.md) Patroni gets. auto: only those "
         "that this inventory needs; true: all; false: none, which needs a ttl of 20 s or more",
     )
     revision: FreeText = Field(
@@ -174,8 +174,8 @@ class Prepare(Section):
         "daemon.json; not in a swarm); off: daemon.json is left unchanged",
     )
     firewall: ManagedOrOff = Field(
-        "off",
-        description="managed, which kbpg init writes: nftables rules on each host restrict access to kbpg's ports "
+        "managed",
+        description="managed: nftables rules on each host restrict access to kbpg's ports "
         "(docs/firewall.md); off: no rules, and any that kbpg installed earlier are removed",
     )
     allowed_clients: Annotated[tuple[ClientNetwork, ...], Field(strict=False)] | None = Field(
@@ -245,12 +245,12 @@ class Cluster(Section):
         "standbys instead of quorum commit, and losing one stalls commits for about `ttl`",
     )
     failsafe_mode: bool = Field(
-        False,
+        True,
         description="whether the primary keeps accepting writes without a quorum in the consensus store, as long as "
         "it reaches Patroni on every other db host",
     )
     protect: bool = Field(
-        False,
+        True,
         description="whether an outdated inventory, and changes such as removing a host or a backup repository, need "
         "a confirmation (docs/teams.md)",
     )
@@ -267,9 +267,7 @@ class Versions(Section):
         "5.0.0",
         description="Patroni version, from 3.3.6 to 5.x. Releases before 5.0.0 can lose acknowledged commits",
     )
-    pgvector: Release = Field(
-        "0.8.1", description="pgvector version; the shipped inventory sets a newer one than this default"
-    )
+    pgvector: Release = Field("0.8.7", description="pgvector version")
     pgbackrest: Release | None = Field(
         None,
         description="pgBackRest version, 2.55.1 or newer (null: the newest that passes a self-test, which the "
@@ -628,7 +626,7 @@ class Haproxy(Section):
         "refused",
     )
     balance: Balance = Field(
-        "leastconn",
+        "source",
         description="how a replica is chosen for a new connection to ports.replicas: leastconn, fewest connections; "
         "roundrobin, in turn; source, by client address, so that query cancellation works with every driver. "
         "PgBouncer's connections are always spread over all replicas",
@@ -717,9 +715,7 @@ class Pgbouncer(Section):
         description="seconds that clients are paused at most while open transactions finish before a planned "
         "restart; up to a quarter of `query_wait_timeout` (null: 15, or that quarter if it is less)",
     )
-    superuser_access: bool = Field(
-        True, description="whether the superuser may connect through PgBouncer; kbpg init writes false"
-    )
+    superuser_access: bool = Field(False, description="whether the superuser may connect through PgBouncer")
     isolation: Isolation = Field(
         "strict",
         description="when the session state (settings, locks, temporary tables) of a server connection is reset: "

@@ -179,9 +179,7 @@ def render_inventory(answers: Answers) -> str:
             else remove_key(text, _ANSWER_PATHS[name])
         )
     text = set_value(text, ("consensus",), answers.consensus.value)
-    text = set_value(text, ("build", "patch_patroni"), "auto")
-    text = set_value(text, ("prepare", "firewall"), "managed")
-    text = set_value(text, ("pgbouncer", "superuser_access"), "false")
+    text = set_value(text, ("pgbouncer", "superuser_access"), "false")  # only KeyBuzz needs it
     for place, setting in answers.implied_settings.items():
         text = set_value(text, place, str(setting))
     for key, hosts in (("db", answers.db), ("proxies", answers.proxies)):

@@ -11,7 +11,7 @@ from tests.lab.backups import BackupCluster, until
 from tests.lab.commands import run
 from tests.lab.harness import DB, HOSTS, PROXIES
 from tests.lab.load import writing
-from tests.lab.snapshots import wait_until_ready
+from tests.lab.snapshots import wait_until_ready, with_default_access
 
 from kbpg.capabilities.backup.resources.initial_restore import require_admission_by_source
 from kbpg.common.errors import Refused
@@ -57,6 +57,28 @@ def test_firewall_admits_only_listed_clients_even_after_a_reboot_or_manual_chang
     assert open_ports(cluster) == SSH | DIRECT | PROXY_PORTS
     assert cluster.one(PROXIES[0], 5432, "select pg_current_xact_id()")
     cluster.sh(DB[0], "nft delete table inet other")  # fails if kbpg has removed it
+
+
+def test_the_default_firewall_closes_the_statistics_but_locks_out_nobody_in_silence(cluster):
+    with (
+        socket.create_connection((cluster.addresses[PROXIES[0]], 8404)) as scraper,
+        cluster.connect(PROXIES[1], 6432, admin=True),
+    ):
+        address = scraper.getsockname()[0]
+        cluster.edited(cluster.inventory, with_default_access)
+        plan = cluster.kbpg("plan").output
+        refused = cluster.kbpg("apply-all")
+    print(plan)
+    assert refused.code == 1, refused.output
+    for output in (plan, refused.output):
+        assert f"{PROXIES[0]}: the firewall blocks {address}, now connected to port 8404" in output
+        assert f"{PROXIES[1]}: PgBouncer rejects kb_admin, now connected from {address}" in output
+        assert not [host for host in HOSTS if f"blocks {cluster.addresses[host]}" in output]
+    assert open_ports(cluster) == ALL_PORTS
+
+    cluster.apply()
+    assert open_ports(cluster) == SSH | DIRECT | (PROXY_PORTS - {(host, 8404) for host in PROXIES})
+    run(cluster, "plan")
 
 
 def open_ports(lab):
@@ -108,8 +130,9 @@ def test_a_cluster_from_init_works_behind_its_firewall(bare, tmp_path, proxies):
     assert "watch" not in [gap["id"] for gap in cluster.json("validate")["production_gaps"]]
 
     # The former primary has rebooted by now
-    public = {(host, port) for host in proxies for port in (5432, 5433, 6432, 8404)}
+    public = {(host, port) for host in proxies for port in (5432, 5433, 6432)}
     internal = {(host, port) for host in DB for port in (2379, 2380, 8008)} | {(proxies[-1], 8432)}
+    internal |= {(host, 8404) for host in proxies}
     assert open_to_outsider(cluster, public | internal) == public
     check_that_the_rule_for_a_clone_admits_it(cluster)
 
@@ -126,7 +149,8 @@ def write_inventory_with_init(lab, directory, proxies):
     written = {key: value for key, value in yaml.safe_load(path.read_text()).items() if value is not None}
     own = lab.settings
     written |= {key: own[key] for key in ("ssh", "versions", "postgresql", "build")}
-    written["prepare"] = own["prepare"] | written["prepare"]
+    written["prepare"] = own["prepare"]
+    del written["prepare"]["firewall"]
     lab.inventory.write_text(yaml.safe_dump(written))
 
 

@@ -42,7 +42,7 @@ print(len(files))
 def cluster(lab: Lab) -> Lab:
     """Bare hosts and an inventory with backups and monitoring, which the steps may edit."""
     cluster = snapshots.empty_hosts(lab.directory, "monitored")
-    cluster.set("pgbouncer", superuser_access=False)  # as `kbpg init` writes
+    cluster.edited(cluster.inventory, snapshots.with_default_access)
     return cluster
 
 

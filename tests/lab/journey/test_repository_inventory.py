@@ -14,7 +14,7 @@ def on_lab_hosts(settings):
     settings |= {
         key: lab[key] for key in ("db", "proxies", "ssh", "prepare", "versions", "postgresql", "build")
     }
-    del settings["build"]["patch_patroni"]
+    del settings["build"]["patch_patroni"], settings["prepare"]["firewall"]
 
 
 def test_it_is_installed_and_survives_the_loss_of_the_primary(bare):

@@ -39,9 +39,10 @@ def test_uri_chooses_a_port_and_database_that_admit_the_role(capsys):
 
 
 def test_uri_of_the_superuser_avoids_a_pgbouncer_that_rejects_it(capsys):
+    inventory = Path("inventory.yaml")
+    inventory.write_text(set_value(inventory.read_text(), ("pgbouncer", "superuser_access"), "true"))
     assert run_command_line(["uri", "--role", "kb_admin"]) == 0
     assert ":6432/" in capsys.readouterr().out
-    inventory = Path("inventory.yaml")
     inventory.write_text(set_value(inventory.read_text(), ("pgbouncer", "superuser_access"), "false"))
     assert run_command_line(["uri", "--role", "kb_admin"]) == 0
     assert ":5432/" in capsys.readouterr().out

@@ -194,7 +194,7 @@ def test_aliases_are_refused_and_block_no_other_command(disaster):
 
 
 def test_terminal_escapes_are_not_printed(checkout):
-    checkout.edit_revisions(lambda each: each | {"guarded": {"protection": "\x1b[2J"}})
+    checkout.edit_revisions(lambda each: each | {"guarded": {"protection": "", "gone": "\x1b[2J"}})
     for command, code in (("apply-all", 1), ("plan", 3)):
         output = checkout.kbpg(f"-i {INVENTORY} {command}", code)
         assert r"\x1b[2J" in output

@@ -204,7 +204,7 @@ def test_config_requires_an_existing_cluster(cluster: Cluster, capsys: Capture) 
 
 @pytest.mark.usefixtures("built")
 def test_config_writes_files_for_an_external_prometheus(capsys: Capture) -> None:
-    Path("inventory.yaml").write_text(WATCHED.replace("clock: report", "clock: report, firewall: managed"))
+    Path("inventory.yaml").write_text(WATCHED.replace("firewall: off", "firewall: managed"))
     assert run_command_line(["monitoring", "config", "new/there"]) == 0
     assert "monitoring.scrape_from" in capsys.readouterr().out
     there = Path("new/there")

@@ -21,6 +21,7 @@ from kbpg.cli.building.config import SET_NEEDS
 from kbpg.cli.building.credentials import ROTATE_NEEDS
 from kbpg.cli.console import Console
 from kbpg.cli.operating.operate import FAILOVER_NEEDS
+from kbpg.cluster.records.compat_defaults import CHANGED_DEFAULTS
 from kbpg.common.errors import Unreachable
 from kbpg.common.prompts import Prompter
 from kbpg.credentials.certificate_store import StoredCertificates, write
@@ -179,7 +180,7 @@ def test_outdated_ca_is_refused(alice, hosts, recorded):
             host.files = {"/opt/keybuzz/patroni/tls/ca.crt": FakeFile(pki.ca)}
     assert "the CA" in old.kbpg("apply-all --yes", 1)
     (inventory.pki_path / "ca.crt").unlink()  # reissued from the same key
-    assert "superseded" not in alice.kbpg("plan")
+    assert "superseded" not in alice.kbpg("plan", 0 if recorded else 3)
 
 
 def test_only_its_own_checkout_aborts_a_rotation(alice, bob):
@@ -227,7 +228,7 @@ def test_secrets_stay_off_the_hosts_and_survive_a_pull(alice, bob, hosts):
         ({"backup": {"repositories": [{"type": "host", "host": "proxy-2"}]}}, "stop the backups"),
         ({"cluster": PROTECTED}, "remove the virtual IP"),
         ({"consensus": "etcd"}, "replace the consensus store"),
-        ({"cluster": {"name": "test"}}, "turn cluster.protect off"),
+        ({"cluster": {"name": "test", "protect": False}}, "turn cluster.protect off"),
     ],
 )
 def test_protected_change_needs_yes(alice, hosts, change, expected):
@@ -254,11 +255,12 @@ def test_terminal_asks(alice, bob, monkeypatch, answer, code):
 
 
 def test_unprotected_cluster_only_warns(alice):
+    alice.publish(cluster={"name": "test", "protect": False})
     old = alice.clone("old")
     alice.publish(failover="tolerant")
     old.edit(db=HOSTS["db"][:1])
     output = old.kbpg("apply-all")
-    for text in ("is outdated", "remove db host db-2", "set cluster.protect: true"):
+    for text in ("is outdated", "remove db host db-2"):
         assert text in output
 
 
@@ -315,14 +317,6 @@ def test_old_commit_in_the_same_directory_is_outdated(alice, bob):
     alice.publish(failover="tolerant")
     alice.git("checkout -q HEAD~")
     alice.kbpg("apply-all --yes", 1)
-
-
-def test_inventory_from_before_the_record_is_outdated(alice, hosts):
-    old = alice.clone("old", "--depth 1")
-    for host in hosts.values():
-        del host.files[RECORD]
-    alice.publish(cluster=PROTECTED)
-    assert "is outdated" in old.kbpg("apply-all --yes", 1)
 
 
 def test_edit_by_a_command_is_recorded(alice, bob):
@@ -411,3 +405,61 @@ def test_only_the_first_complete_run_lists_the_production_gaps(hosts, scenario, 
 
     member.edit(cluster=PROTECTED)
     assert title not in member.kbpg("apply-all")
+
+
+# --- Changed defaults ---
+
+
+def forget_defaults(hosts):
+    """Make the record one of kbpg 0.8, for an inventory without `cluster.protect`."""
+    for host in hosts.values():
+        fields = json.loads(host.files[RECORD].content)
+        revisions = json.loads(lzma.decompress(base64.b64decode(fields["revisions"])))
+        for each in revisions:
+            del each["defaults"], each["guarded"]["protection"]
+        fields["revisions"] = base64.b64encode(lzma.compress(json.dumps(revisions).encode())).decode()
+        host.files[RECORD] = FakeFile(json.dumps(fields).encode())
+
+
+def test_a_new_cluster_is_not_told_about_changed_defaults(hosts, capsys):
+    member = Member("new", capsys)
+    member.inventory.write_text(INVENTORY)
+    for command, code in (("plan", 3), ("apply-all", 0), ("plan", 0)):
+        assert "has changed" not in member.kbpg(command, code)
+
+
+def test_changed_defaults_are_announced_until_a_complete_run(alice, hosts):
+    bob = alice.clone("bob")
+    forget_defaults(hosts)
+    plan = bob.kbpg("plan", 3)
+    for each in CHANGED_DEFAULTS:
+        assert each.former != each.current
+        assert f"to keep the old behaviour, set {each.key}: {each.former}" in plan
+    assert "outdated:" not in plan
+    assert "pgbouncer.isolation: the default has changed from idle to strict" in bob.kbpg("step 3")
+    assert "has changed" in bob.kbpg("plan", 3)
+    bob.kbpg("apply-all")
+    assert "has changed" not in alice.kbpg("plan")
+
+
+def test_the_announced_values_keep_the_old_behaviour(alice, hosts):
+    forget_defaults(hosts)
+    sections = {"cluster": {"name": "test"}}
+    for each in CHANGED_DEFAULTS:
+        section, name = each.key.split(".")
+        sections.setdefault(section, {})[name] = yaml.safe_load(each.former) if name != "firewall" else "off"
+    alice.edit(**sections)
+    assert "has changed" not in alice.kbpg("plan")
+
+
+def test_a_cluster_without_a_record_has_the_former_defaults(alice, hosts):
+    for host in hosts.values():
+        del host.files[RECORD]
+        host.files[f"{STATE}/cluster.json"] = FakeFile(b"{}")
+    assert "set prepare.firewall: off" in alice.kbpg("plan", 3)
+
+
+def test_omitting_a_key_that_has_become_the_default_reverts_nothing(alice, bob):
+    shutil.rmtree(bob.directory / ".git")
+    bob.edit(cluster={"name": "test"})
+    assert "revert" not in bob.kbpg("apply-all")

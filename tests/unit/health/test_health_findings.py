@@ -1407,7 +1407,7 @@ def test_work_required_by_a_future_update_is_reported_in_advance() -> None:
     ("version", "fixed"), [("17.11", "17.12"), ("17.12", None), ("18.6", "18.7"), ("18.7", None)]
 )
 def test_index_bugs_are_those_of_the_major_version(version: str, fixed: str | None) -> None:
-    scenario = Scenario(f"{INVENTORY}versions: {{postgresql: {version[:2]}}}\n")
+    scenario = Scenario(INVENTORY.replace("versions: {", f"versions: {{postgresql: {version[:2]}, "))
     history = f"{SYSTEM_ID} {version}/0.8.1@700"
     scenario.report("db-1", scenario.ask.views.versions, ((version, "0.8.1", "900", SYSTEM_ID, history),))
     scenario.report("db-1", scenario.ask.views.indexes[1], (("public", "words", "gin", 800),))

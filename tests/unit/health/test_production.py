@@ -74,7 +74,6 @@ def test_every_line_fits_80_columns():
         ({"monitoring": SERVER}, "monitoring.receivers", ["alerts", "heartbeat"]),
         ({"monitoring": RECEIVERS}, "monitoring.heartbeat", ["heartbeat"]),
         ({"monitoring": RECEIVERS | {"scrape_from": ["192.0.2.99"]}}, "monitoring.heartbeat", ["heartbeat"]),
-        ({"prepare": None}, "prepare.firewall", ["firewall"]),
         ({"prepare": {"firewall": "off"}}, "prepare.firewall", ["firewall"]),
         ({"maintenance": None}, "maintenance", ["maintenance"]),
     ],

@@ -127,7 +127,7 @@ def test_an_empty_section_is_all_defaults() -> None:
 
 def test_images_follow_from_the_versions_unless_set() -> None:
     assert inventory().images == BaseImages(
-        "python:3.12-slim-trixie", "pgvector/pgvector:0.8.1-pg16-trixie", "debian:trixie-slim"
+        "python:3.12-slim-trixie", "pgvector/pgvector:0.8.7-pg16-trixie", "debian:trixie-slim"
     )
     other = inventory(
         'versions: {python: "3.13", pgvector: 0.8.2}\nbuild: {images: {debian: "registry:5000/debian:13"}}'

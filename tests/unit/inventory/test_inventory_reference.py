@@ -75,12 +75,9 @@ def test_the_shipped_inventory_is_the_topology_of_the_design() -> None:
     assert inv.credentials_path == ROOT / "credentials/postgres.env"
 
 
-def test_a_new_inventory_has_a_pgvector_without_known_bugs_and_an_old_one_keeps_its_version() -> None:
-    """An inventory without a version belongs to a cluster that was installed with 0.8.1."""
+def test_the_default_pgvector_has_no_known_bugs() -> None:
     shipped = load(SHIPPED).versions.pgvector
     assert not [what for _, fixed, what in PGVECTOR_BUGS if version_tuple(shipped) < version_tuple(fixed)]
-    text = re.sub(r"(?m)^  pgvector: .*\n", "", SHIPPED.read_text(encoding="utf-8"))
-    assert parse(text, SHIPPED).versions.pgvector == "0.8.1"
 
 
 def test_every_commented_default_is_the_default() -> None:

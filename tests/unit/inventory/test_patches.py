@@ -53,17 +53,21 @@ def test_the_failsafe_patch_is_left_out_only_if_the_watchdog_waits_long_enough(t
 
 
 @pytest.mark.parametrize("store", ["raft", "etcd"])
-def test_an_inventory_without_the_key_keeps_all_that_fit_its_release(store):
+def test_true_applies_all_that_fit_the_release(store):
     files = {path.stem for path in (templates_directory() / "patroni/patches").iterdir()}
-    found = patches(template_path().read_text(), store=("#consensus: raft", f"consensus: {store}"))
+    found = patches(
+        template_path().read_text(),
+        store=("#consensus: raft", f"consensus: {store}"),
+        key=("#patch_patroni: auto", "patch_patroni: true"),
+    )
     assert found == files - {"rest-idle-timeout", "rest-shutdown"}
 
 
 @pytest.mark.parametrize(("value", "count"), [("no", 0), ("'false'", 0), ("on", 7), ("true", 7)])
 def test_the_key_still_takes_any_boolean(value, count):
-    assert len(patches(NEW, key=("patch_patroni: auto", f"patch_patroni: {value}"))) == count
+    assert len(patches(NEW, key=("#patch_patroni: auto", f"patch_patroni: {value}"))) == count
 
 
 def test_another_value_gets_one_error():
     with pytest.raises(InventoryError, match="patch_patroni: expected auto, true or false"):
-        patches(NEW, key=("patch_patroni: auto", "patch_patroni: some"))
+        patches(NEW, key=("#patch_patroni: auto", "patch_patroni: some"))

@@ -57,7 +57,7 @@ def test_measurements_lie_within_the_prediction(
 
 
 def test_a_power_loss_costs_the_ttl_plus_election_promotion_and_routing(tmp_path: Path) -> None:
-    power = predict_recovery_time(inventory(tmp_path), Fault.POWER)
+    power = predict_recovery_time(inventory(tmp_path, "build: {patch_patroni: true}\n"), Fault.POWER)
     # ttl 20, loop_wait 2; election 1.3 to 1.7; promotion 0.2 to 1; HAProxy 500 ms + 250 ms, PgBouncer 0.6 s
     assert power.best_case_seconds == pytest.approx(18 + 1.3 + 0.2 + 0.25)
     assert power.worst_case_seconds == pytest.approx(20 + 1.7 + 1 + 0.5 + 0.25 + 0.6)

@@ -1,6 +1,7 @@
 """Creating an inventory: parsing host lists, validating the answers, and filling in the shipped template."""
 
 import difflib
+import json
 import os
 import subprocess
 import sys
@@ -116,22 +117,36 @@ def test_only_the_answers_differ_from_the_shipped_inventory() -> None:
     after = render_inventory(Answers("shop", NAMED, PROXIES, "ops", "db.example.org")).splitlines()
     added = [line[2:] for line in difflib.ndiff(before, after) if line.startswith("+ ")]
     removed = [line[2:] for line in difflib.ndiff(before, after) if line.startswith("- ")]
-    assert added[:8] == [
+    assert added[:6] == [
         "  name: shop",
         "  load_balancer: db.example.org",
         "consensus: etcd",
         "  superuser_access: false",
         "      host: px1",
         "  user: ops",
-        "  patch_patroni: auto",
-        "  firewall: managed",
     ]
     assert not [line for line in removed if line.lstrip().startswith("# ")]
     assert len(after) == len(before) - 2
 
 
-def test_an_inventory_without_the_key_has_no_firewall() -> None:
-    assert load(template_path()).prepare.firewall == "off"
+def test_init_writes_the_default_of_every_key() -> None:
+    """Except for the consensus store, and the presence of the sections that add containers."""
+    written = parse(render_inventory(Answers("shop", NAMED, PROXIES)), "inventory.yaml")
+    minimal = {
+        "cluster": {"name": "shop"},
+        "db": [host._asdict() for host in NAMED],
+        "proxies": [host._asdict() for host in PROXIES],
+        "consensus": "etcd",
+        "backup": {"repositories": [{"type": "host", "host": "px1"}]},
+        "monitoring": {},
+        "query_history": {},
+    }
+    assert written.model_dump() == parse(json.dumps(minimal), "inventory.yaml").model_dump()
+
+
+def test_the_repositorys_inventory_has_the_firewall_and_the_superuser_in_pgbouncer() -> None:
+    inventory = load(template_path())
+    assert (inventory.prepare.firewall, inventory.pgbouncer.superuser_access) == ("managed", True)
 
 
 @pytest.mark.parametrize("consensus", NewConsensus)
@@ -149,7 +164,7 @@ def test_the_firewall_admits_the_hosts_and_leaves_only_the_proxies_ports_open(
     for target in inventory.hosts:
         sources = {rule.port: rule.sources for rule in port_rules(inventory, target)}
         public = {port for port, networks in sources.items() if networks is None}
-        assert public == ({5432, 5433, 6432, 8404} if inventory.is_proxy(target.name) else set())
+        assert public == ({5432, 5433, 6432} if inventory.is_proxy(target.name) else set())
         for source in (each for each in inventory.hosts if each != target):
             for port in set(required_ports(inventory, source, target)) - public:
                 assert any(ip_address(source.address) in network for network in sources[port] or ())

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.fakes.small_cluster import context
 
 from kbpg.common.units import GB, MB
 from kbpg.drills.workload import ClientMix
@@ -363,7 +362,3 @@ def test_hardware_parameters_lists_all_that_depend_on_the_hardware() -> None:
     small = postgres.compute_parameters(GB, 1, safe, 5 * GB)
     large = postgres.compute_parameters(256 * GB, 64, safe, 5000 * GB)
     assert {name for name in small if small[name] != large[name]} == postgres.HARDWARE_PARAMETERS
-
-
-def test_failsafe_mode_is_on_in_a_new_inventory_and_off_without_the_key() -> None:
-    assert (DEFAULT.cluster.failsafe_mode, context().inventory.cluster.failsafe_mode) == (True, False)

@@ -31,12 +31,10 @@ FULL = BuildSettings(
 
 def test_inventory_has_five_hosts_and_settings_for_a_shared_machine() -> None:
     assert yaml.safe_load(render_inventory(HOSTS, PLAIN)) == {
-        "cluster": {"name": "keybuzz", "database": "keybuzz", "protect": True, "failsafe_mode": True},
+        "cluster": {"name": "keybuzz", "database": "keybuzz"},
         "credentials": "credentials/postgres.env",
         "consensus": "etcd",
         "failover": "fast",
-        "haproxy": {"balance": "source"},
-        "pgbouncer": {"superuser_access": False},
         "backup": {"repositories": [{"type": "host"}]},
         "monitoring": {},
         "query_history": {},
@@ -44,7 +42,7 @@ def test_inventory_has_five_hosts_and_settings_for_a_shared_machine() -> None:
         "prepare": {"sysctls": "report", "clock": "report", "install_docker": False},
         "versions": {"pgvector": "0.8.7"},
         "postgresql": {"memory": "1GB"},
-        "build": {"patch_patroni": "auto", "network": "host"},
+        "build": {"network": "host"},
         "db": [
             {"name": "db-master-01", "address": "172.29.77.120"},
             {"name": "db-slave-01", "address": "172.29.77.121"},
@@ -68,7 +66,7 @@ def test_the_lab_differs_from_a_new_inventory_only_where_a_shared_machine_requir
     )
     differences = {
         "ssh": True,
-        "prepare": {"sysctls", "clock", "install_docker", "firewall"},
+        "prepare": {"sysctls", "clock", "install_docker"},
         "postgresql": {"memory"},
         "build": {"network"},
         "backup": {"repositories": {0: {"host"}}},
@@ -79,7 +77,6 @@ def test_the_lab_differs_from_a_new_inventory_only_where_a_shared_machine_requir
 
 def test_build_settings_round_trip_through_yaml() -> None:
     assert yaml.safe_load(render_inventory(HOSTS, FULL))["build"] == {
-        "patch_patroni": "auto",
         "network": "host",
         "ca_bundle": "/etc/ssl/own: #1.pem",
         "args": {"PIP_CERT": "/etc/ssl/own.pem", "A": "it's"},

@@ -66,7 +66,7 @@ class RenewalCluster(Cluster):
         self.edit("monitoring: {}", "monitoring: {}\ntls: require")
         self.context, _ = read_context(Options(chosen=self.inventory, capabilities=CAPABILITIES))
         file.write(self.context.inventory.credentials_path, file.render(self.context.credentials, None))
-        self.kbpg("apply-all")
+        self.kbpg("apply-all --yes")
         for name, content in old_files.items():
             (store.directory / name).write_bytes(content)
         self.reloads = []

@@ -98,7 +98,7 @@ def test_the_topology_has_roles_addresses_and_lag(healthy: Document, broken: Doc
 
 def test_predicted_downtime_is_shown_next_to_not_measured(healthy: Document) -> None:
     for text in (Page(render_html(healthy)).text, render_markdown(healthy)):
-        assert "21.9 s (19–25)" in text
+        assert "22.7 s (20–25)" in text
         assert text.count("not measured yet") == 4
         assert "no acknowledged commits; with no replica left, writes stop" in text
 
@@ -144,7 +144,7 @@ def test_versions_and_connection_strings(healthy: Document) -> None:
     assert versions["HAProxy"]["hosts"] == {"proxy-1": "3.0.11-1", "proxy-2": "3.0.11-1"}
     assert versions["PgBouncer"]["hosts"]["proxy-1"] == "1.24.1"
     strings = {(each["user"], each["kind"]): each["uri"] for each in healthy["connection_strings"]}
-    assert len(strings) == 6
+    assert len(strings) == 5
     assert strings["kb_app", "pooled"].startswith("postgresql://kb_app:***@192.0.2.11:6432,")
 
 

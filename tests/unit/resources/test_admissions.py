@@ -208,13 +208,14 @@ def test_a_pgbouncer_without_the_rule_cannot_look_the_role_up():
         (
             cluster({"access": NEAR}, prepare=CLOSED),
             cluster({"access": NEAR}, prepare=OPEN),
-            "any role except ann to any database from any network except 192.0.2.1/32, 192.0.2.2/31, "
+            "any role except ann, kb_admin to any database from any network except 192.0.2.1/32, 192.0.2.2/31, "
             f"192.0.2.11/32, 192.0.2.12/32, {NETWORK}, on {ALL_PORTS}, with a password",
         ),
         (
             cluster(),
             cluster(tls="off"),
-            f"any role to any database from any network, on {ALL_PORTS}, with a password, without TLS",
+            f"any role except kb_admin to any database from any network, on {ALL_PORTS}, "
+            "with a password, without TLS",
         ),
         (
             cluster(pgbouncer={"superuser_access": False}),

@@ -353,7 +353,7 @@ def test_step_loads_rules_before_saving_them_and_removes_the_unit_first() -> Non
     managed = stages("prepare: {firewall: managed}\n")
     assert managed["nftables"] == ["package:nftables"]
     assert managed["firewall"] == ["firewall", file, unit]
-    off = stages("")
+    off = stages("prepare: {firewall: off}\n")
     assert "nftables" not in off
     assert off["firewall"] == [unit, "firewall", file]
 
@@ -361,7 +361,7 @@ def test_step_loads_rules_before_saving_them_and_removes_the_unit_first() -> Non
 @pytest.mark.parametrize(
     ("settings", "rules", "debian", "says"),
     [
-        ("", LoadedRules(nft=False), False, None),
+        ("prepare: {firewall: off}\n", LoadedRules(nft=False), False, None),
         ("prepare: {firewall: managed}\n", LoadedRules(nft=False), True, None),
         ("prepare: {firewall: managed}\n", LoadedRules(), False, None),
         ("prepare: {firewall: managed}\n", LoadedRules(nft=False), False, "kbpg cannot install it on Rocky"),

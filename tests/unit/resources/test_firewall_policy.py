@@ -52,8 +52,8 @@ def refused(prepare: str, more: str = "") -> str:
     return "\n".join(caught.value.lines())
 
 
-def test_firewall_defaults_to_off_and_accepts_only_managed_or_off() -> None:
-    assert parse(f"cluster: {{name: kb}}{HOSTS}", "i.yaml").prepare.firewall == "off"
+def test_firewall_defaults_to_managed_and_accepts_only_managed_or_off() -> None:
+    assert parse(f"cluster: {{name: kb}}{HOSTS}", "i.yaml").prepare.firewall == "managed"
     assert inventory("firewall: off").prepare.firewall == "off"
     assert "expected managed or off" in refused("firewall: report")
 
@@ -66,17 +66,16 @@ def test_db_hosts_allow_all_hosts_but_raft_allows_only_db_hosts() -> None:
     }
 
 
-def test_proxies_allow_everyone_without_allowed_clients() -> None:
-    assert table(inventory(), "px-1") == dict.fromkeys((5432, 5433, 6432, 8404))
+def test_proxies_allow_every_client_but_no_scraper_without_allowed_clients() -> None:
+    assert table(inventory(), "px-1") == {**dict.fromkeys((5432, 5433, 6432)), 8404: EVERYWHERE}
 
 
 def test_proxies_allow_hosts_clients_and_load_balancer() -> None:
     inv = inventory(
         'firewall: managed, allowed_clients: [10.9.0.0/16, "2001:db8::/32"]', ", load_balancer: 10.0.0.10"
     )
-    scrapers = f"{EVERYWHERE} 10.9.0.0/16 2001:db8::/32"
-    clients = f"10.0.0.10 {scrapers}"
-    assert table(inv, "px-2") == {5432: clients, 5433: clients, 6432: clients, 8404: scrapers}
+    clients = f"10.0.0.10 {EVERYWHERE} 10.9.0.0/16 2001:db8::/32"
+    assert table(inv, "px-2") == dict.fromkeys((5432, 5433, 6432, 8404), clients)
 
 
 def test_scrapers_reach_only_metrics_ports() -> None:
@@ -181,7 +180,7 @@ def test_direct_from_opens_only_the_postgresql_port() -> None:
 
 def test_unrestricted_port_has_no_rule() -> None:
     inv = inventory()
-    assert "dport" not in "\n".join(statements(render_rules_file(inv, inv.host("px-1")).decode()))
+    assert "dport 6432" not in "\n".join(statements(render_rules_file(inv, inv.host("px-1")).decode()))
 
 
 @given(st.lists(networks, max_size=5))
@@ -258,7 +257,9 @@ def test_networks_that_together_cover_every_address_are_refused() -> None:
 
 
 def test_allowed_clients_without_a_firewall_is_refused() -> None:
-    assert "is not enforced while prepare.firewall is off" in refused("allowed_clients: [10.9.0.0/16]")
+    assert "is not enforced while prepare.firewall is off" in refused(
+        "firewall: off, allowed_clients: [10.9.0.0/16]"
+    )
 
 
 def test_invalid_list_entry_is_reported_once() -> None:
@@ -274,7 +275,7 @@ def test_ssh_port_must_not_be_a_filtered_port(ssh: str) -> None:
 
 def test_ssh_port_conflict_is_refused_with_a_separate_ssh_address() -> None:
     hosts = HOSTS.replace("10.0.0.11}", "10.0.0.11, ssh: {host: 192.0.2.1, port: 6432}}")
-    parse(f"cluster: {{name: kb}}{hosts}", "i.yaml")
+    inventory("firewall: off", hosts=hosts)
     with pytest.raises(InventoryError) as caught:
         inventory(hosts=hosts)
     lines = caught.value.lines()

@@ -145,7 +145,11 @@ def test_a_clone_names_the_rule_that_the_sources_firewall_lacks(first):
 
 
 @pytest.mark.parametrize(
-    "source", [ON_PROXY, FIREWALL + "backup: {repositories: [{type: host}, {type: directory, path: /b}]}"]
+    "source",
+    [
+        ON_PROXY + "prepare: {firewall: off}\n",
+        FIREWALL + "backup: {repositories: [{type: host}, {type: directory, path: /b}]}",
+    ],
 )
 def test_a_clone_is_not_refused_without_that_firewall_or_with_another_repository(first, source):
     first.host.open_tcp = Mock(side_effect=TimeoutError)

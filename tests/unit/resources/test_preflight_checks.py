@@ -25,6 +25,7 @@ from kbpg.services.data_directory import (
 from kbpg.services.files import FileState
 from kbpg.services.machine import ClockOffset, Disk, DockerDaemon, Hardware, System, parse_docker_version
 from kbpg.services.volumes import MissingVolumesFact
+from kbpg.steps.resources.firewall import LoadedRules
 from kbpg.steps.resources.preflight.ports import (
     ListeningSocket,
     PortsInUse,
@@ -74,6 +75,7 @@ def healthy(host: Host) -> dict[str, Any]:
     own = PortsInUse((), frozenset({"127.0.0.1", host.address}))
     return {
         "system": DEBIAN,
+        "firewall": LoadedRules(),
         "clock": ClockOffset(0.001, 0.01),
         "hardware": Hardware(8 * GB, 4),
         f"disk:{BASE}": ROOM,
@@ -483,7 +485,7 @@ def test_foreign_data_is_reported_with_inspection_commands() -> None:
         "  to inspect it without changing it, run on the host:",
         f"    sudo ls -la {PGDATA}",
         f"    sudo docker run --rm --network none --user 0 -v {PGDATA}:/data:ro --entrypoint pg_controldata "
-        "pgvector/pgvector:0.8.1-pg16-trixie /data",
+        "pgvector/pgvector:0.8.7-pg16-trixie /data",
         "  hint: kbpg will not touch this data: move it elsewhere, or choose another cluster.base_dir",
     ]
 

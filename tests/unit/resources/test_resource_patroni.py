@@ -254,11 +254,10 @@ def test_hardware_derived_settings_are_unchanged_while_a_host_is_down() -> None:
 def test_other_settings_are_changed_while_a_host_is_down() -> None:
     config = right()
     config["ttl"] = 30
-    config["postgresql"]["parameters"] |= {"jit": "on", "max_parallel_maintenance_workers": 2}
+    config["postgresql"]["parameters"] |= {"jit": "on"}
     assert set(without_db_1(config).lines) == {
         "ttl: 30 → 20",
         "postgresql.parameters.jit: on → off",
-        "postgresql.parameters.max_parallel_maintenance_workers: 2 → 0",
     }
 
 
@@ -354,7 +353,7 @@ def test_timers_that_need_the_failsafe_patch_wait_for_a_run_without_limit():
 
 def test_image_label_and_patch_match_the_minimum_ttl() -> None:
     smallest = next(each.ge for each in Timers.model_fields["ttl"].metadata if hasattr(each, "ge"))
-    lines = render("patroni/Dockerfile.j2", inventory=CONTEXT.inventory).splitlines()
+    lines = render("patroni/Dockerfile.j2", inventory=context("failover: instant\n").inventory).splitlines()
     assert f"LABEL {LABEL_SMALLEST_TTL}={smallest}" in lines
     patch = (templates_directory() / "patroni/patches/short-ttl.patch").read_text()
     added = [line for line in patch.splitlines() if line.startswith("+")]
@@ -395,7 +394,7 @@ def drift(change: Callable[[dict[str, Any]], object]) -> Comparison:
     ("change", "line"),
     [
         (lambda c: c.update(ttl=60), "ttl: 60 → 20"),
-        (lambda c: c.pop("failsafe_mode"), "failsafe_mode: none → False"),
+        (lambda c: c.pop("failsafe_mode"), "failsafe_mode: none → True"),
         (
             lambda c: c["postgresql"]["parameters"].update(fsync="off"),
             "postgresql.parameters.fsync: off → none",

@@ -70,7 +70,9 @@ def written(wanted: Context, roles: dict[str, Any], before: bytes | None = None)
 
 
 def test_managed_login_roles_are_listed_with_postgresqls_verifier() -> None:
-    wanted = context("roles: [{name: shop}, {name: group, login: false}]\n")
+    wanted = context(
+        "roles: [{name: shop}, {name: group, login: false}]\npgbouncer: {superuser_access: true}\n"
+    )
     assert written(wanted, ROLES) == {
         name: ROLES[name]["verifier"] for name in ("kb_admin", "kb_app", "shop")
     }

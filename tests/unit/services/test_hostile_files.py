@@ -201,7 +201,8 @@ def read_pgbouncer(inventory: Inventory, found: dict[str, dict[str, str]], tls: 
         assert pairs.get("dbname") == (name.removesuffix("_ro") if reads else None)
         assert pairs.get("connect_query", "").endswith("set default_transaction_read_only to on") == reads
     limited = {role.name for role in inventory.roles if role.connection_limit}
-    assert set(found["users"]) == {"pgbouncer_auth", inventory.cluster.superuser, *limited}
+    superuser = [inventory.cluster.superuser] if inventory.pgbouncer.superuser_access else []
+    assert set(found["users"]) == {"pgbouncer_auth", *superuser, *limited}
     asked = [found["pgbouncer"][f"{side}_tls_sslmode"] for side in ("client", "server")]
     assert asked == [SPOKEN[tls].client, SPOKEN[tls].pooler]
     assert found["pgbouncer"]["admin_users"] == found["pgbouncer"]["auth_user"] == "pgbouncer_auth"
@@ -378,7 +379,7 @@ def test_the_lab_s_inventory_is_read_back(bundle: str, args: dict[str, str], net
     build = BuildSettings(network=network, ca_bundle=bundle, args=args, wheels=bundle)
     found = yaml.safe_load(render_inventory(placed, build))
     wanted = {"network": network, "ca_bundle": bundle, **({"args": args} if args else {}), "wheels": bundle}
-    assert found["build"] == {"patch_patroni": "auto", **wanted}
+    assert found["build"] == wanted
     assert found["db"] == [{"name": "db-1", "address": "10.0.0.1"}]
 
 

@@ -74,6 +74,7 @@ def test_the_requirements() -> None:
         ("docker restarts", False),
         ("sysctls", False),
         ("clock", False),
+        ("nftables", False),
         ("firewall", False),
         ("access", True),
     ]
@@ -81,7 +82,7 @@ def test_the_requirements() -> None:
 
 
 def test_report_mode_omits_the_stages_that_change_hosts() -> None:
-    settings = "prepare: {sysctls: report, clock: report, install_docker: false}\n"
+    settings = "prepare: {sysctls: report, clock: report, install_docker: false, firewall: off}\n"
     assert [stage.title for stage in stages(context(settings))] == [
         "preflight",
         "directories",

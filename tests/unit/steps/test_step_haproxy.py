@@ -112,14 +112,13 @@ def test_a_changed_configuration_is_checked_written_and_reloaded(scenario: Scena
     assert scenario.pgbouncer == []  # there is none here
 
 
-@pytest.mark.parametrize("balance", ["roundrobin", "source"])
+@pytest.mark.parametrize("balance", ["roundrobin", "leastconn"])
 def test_changed_balance_algorithm_is_a_reload(scenario: Scenario, balance: str) -> None:
-    assert b"    balance leastconn\n" in scenario.host.files[CONFIG].content
+    assert b"    balance hash var(sess.client)\n" in scenario.host.files[CONFIG].content
     scenario.set(context(f"haproxy: {{balance: {balance}}}\n"))
     scenario.answers = ["Success=1\n"]
     assert scenario.apply() == [*[Status.OK] * 11, Status.CHANGED, Status.OK, Status.OK, Status.CHANGED]
-    how = "hash var(sess.client)" if balance == "source" else balance
-    assert f"    balance {how}\n".encode() in scenario.host.files[CONFIG].content
+    assert f"    balance {balance}\n".encode() in scenario.host.files[CONFIG].content
 
 
 def test_higher_connection_and_memory_limits_need_only_a_reload(scenario: Scenario) -> None:

@@ -106,8 +106,8 @@ def plan_site(options: Options, console: Console, steps: Sequence[Step], *, remo
         if removes_hosts and (unlisted_hosts := read_unlisted_hosts(session)):
             removal = plan_removal(options, console, session, unlisted_hosts)
             report.outcomes = prepend_removal(removal, report.outcomes)
-        report.outcomes[:0] = plan_outcomes(session)
         runtime = runtime_for_session(session, console)
+        report.outcomes[:0] = plan_outcomes(session, runtime)
         _add_switchover_warning(report, runtime)
         warnings = [*mtu.report(), *_report_missing_primary(report, runtime, console)]
         return Planned(report, session.context, warnings)

@@ -8,6 +8,7 @@ from kbpg import steps as catalogue
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.output import format_diff_line
 from kbpg.cli.session import Session
+from kbpg.cli.session.client_effects import read_lockouts
 from kbpg.cli.session_setup import open_session_with_spinner
 from kbpg.cluster.records.applied import Revision
 from kbpg.cluster.records.keeper import Records
@@ -15,7 +16,7 @@ from kbpg.cluster.records.snapshot import Settings, changed_keys, take_snapshot
 from kbpg.common.errors import Exit, KbpgError, UsageError
 from kbpg.common.text import escape_unprintable
 from kbpg.engine.compare import Report, ResourceOutcome
-from kbpg.engine.model import CLUSTER, Status, Step
+from kbpg.engine.model import CLUSTER, Runtime, Status, Step
 from kbpg.engine.needs import READ_LOST_FILES
 from kbpg.engine.options import Options
 from kbpg.inventory.harmful_settings import harmful_settings_warning
@@ -39,8 +40,8 @@ def run_and_record(session: Session, steps: Sequence[Step], run: Callable[[], Re
     return session.records.record_run(context, run, whole=whole, passwords=ROLES_STEP in numbers)
 
 
-def plan_outcomes(session: Session) -> list[ResourceOutcome]:
-    """Return what a plan says about outdated files and `cluster.protect`."""
+def plan_outcomes(session: Session, runtime: Runtime) -> list[ResourceOutcome]:
+    """Return what a plan says about outdated files, `cluster.protect`, changed defaults and locked out clients."""
     records = session.records
     found = []
     if records is None:
@@ -62,6 +63,13 @@ def plan_outcomes(session: Session) -> list[ResourceOutcome]:
         lines.append("turn cluster.protect on")
     if lines:
         found.append(outcome("inventory:protection", Status.DIFFERS, tuple(lines)))
+    if lines := records.changed_defaults():
+        found.append(outcome("inventory:defaults", Status.DIFFERS, tuple(lines)))
+    lockouts = read_lockouts(runtime, records)
+    if lines := lockouts.lines():
+        heading = ["needs a confirmation or --yes:"] if lockouts.clients else []
+        warnings = [f"warning: {line}" for line in lines]
+        found.append(outcome("inventory:lockouts", Status.DIFFERS, (*heading, *warnings)))
     return found
 
 

@@ -50,6 +50,7 @@ from kbpg.services.consensus_record import record_facts, with_installed_store
 from kbpg.services.locked_roles import rule_file_facts, with_locked_roles
 from kbpg.services.serving import serving_context
 from kbpg.services.state_file import UPGRADE_STATE
+lazy from kbpg.cli.session.client_effects import confirm_effects_on_clients
 lazy from kbpg.cli.session.lost_hosts import without_lost_hosts
 
 if TYPE_CHECKING:
@@ -130,6 +131,8 @@ def open_session(
         facts = Facts(known, CONTROLLER)
         installed = _installed_context(opening, needs, facts, redactor)
         checks.check_protection(installed, records, needs)
+        if records and needs.is_refused_by(Situation.UNCONFIRMED_CHANGE):
+            confirm_effects_on_clients(replace(opening, context=installed), records, talk.ask)
         serving = _handle_operations_in_progress(
             opening, needs, installed, facts, files.unfinished, interrupted
         )

@@ -61,7 +61,8 @@ class Revision(BaseModel):
     """An applied inventory. Unlike `number`, `id` is unique. For `guarded`, see `outdated.guarded_parts`.
 
     `peer` has the other site's files, unless an earlier kbpg made the record. `sole_source` is a host that was
-    found to be the only one with this revision (`agreement.py`).
+    found to be the only one with this revision (`agreement.py`). `defaults` has those of `compat_defaults.py`, as
+    they were in the kbpg that applied it.
     """
 
     number: int
@@ -74,6 +75,7 @@ class Revision(BaseModel):
     shared_text: str | None = None
     peer: SiteFiles | None = None
     sole_source: str | None = None
+    defaults: dict[str, str] = {}
 
     @property
     def files(self) -> SiteFiles:

@@ -1,12 +1,7 @@
-"""The record of applied inventories: kbpg 0.1 to 0.3 kept none, and kbpg 0.4 redacted less."""
+"""The record of applied inventories: kbpg 0.4 redacted less."""
 
 from kbpg.cluster.records.applied import AppliedRecord
 from kbpg.cluster.records.snapshot import COMMENT, COMMENTED_VARIABLE, Settings, may_be_secret, take_snapshot
-
-
-def predates_record(key: str, value: str | None) -> bool:
-    """Return whether the value may be older than the record, which came with `cluster.protect`."""
-    return key == "cluster.protect" and value is None
 
 
 def redact_revisions(record: AppliedRecord) -> None:

@@ -17,6 +17,7 @@ from kbpg.cluster.records.applied import (
     read_copies,
 )
 from kbpg.cluster.records.checkout import Checkout
+from kbpg.cluster.records.compat_defaults import current_defaults, pending_defaults
 from kbpg.cluster.records.compat_record import redact_revisions
 from kbpg.cluster.records.image_updates import ImageUpdates
 from kbpg.cluster.records.snapshot import Settings, Snapshot, settings_with_ssh, snapshot_of_contents
@@ -34,11 +35,7 @@ from kbpg.engine.model import CONTROLLER, Status
 from kbpg.engine.transport.host import Writer
 from kbpg.inventory.load import parse, read_inventory_bytes
 from kbpg.inventory.model import Inventory
-
-UNPROTECTED_NOTICE = (
-    "notice: set cluster.protect: true, so that an outdated inventory cannot remove hosts or backups "
-    "(docs/teams.md)"
-)
+from kbpg.services.data_directory import cluster_record_fact
 
 
 class OutdatedFiles(Refused):
@@ -48,7 +45,9 @@ class OutdatedFiles(Refused):
 def applied_facts(context: Context) -> FactsByHost:
     return merge_facts(
         dict.fromkeys(context.host_names, (APPLIED_STATE.fact(context),)),
-        dict.fromkeys(context.db_names, (outdated.installed_ca_fact(context),)),
+        dict.fromkeys(
+            context.db_names, (outdated.installed_ca_fact(context), cluster_record_fact(context.inventory))
+        ),
     )
 
 
@@ -157,6 +156,20 @@ class Records:
             found.append(outdated.describe_store_change(installed.inventory))
         return list(dict.fromkeys(found))
 
+    @property
+    def former_hosts(self) -> list[str]:
+        """The addresses of the hosts that the cluster may have."""
+        return outdated.host_addresses(self._in_effect)
+
+    def changed_defaults(self) -> list[str]:
+        """Describe the new defaults that the cluster has yet to get. kbpg 0.1 to 0.3 kept no record."""
+        fact = cluster_record_fact(self._inventory)
+        is_installed = any(self._facts.get_or_none(fact, name) for name in self._context.db_names)
+        if not (self.record.revisions or is_installed):
+            return []
+        pending = pending_defaults(self.record.revisions, self.snapshot.settings)
+        return [line for each in pending for line in each.lines()]
+
     def warn(self, *problems: KbpgError | None) -> None:
         for problem in filter(None, problems):
             self._report("warning: " + "\n".join(problem.lines()))
@@ -218,8 +231,6 @@ class Records:
         return bool(self._ask and self._ask("\n".join((*refusal.lines()[:-1], question))))
 
     def print_notices(self) -> None:
-        if not self.protected and "protect" not in self._inventory.cluster.model_fields_set:
-            self._report(UNPROTECTED_NOTICE)
         if self.record.secrets and not (self.superseded or self._context.credentials.previous):
             credentials = self._context.credentials
             changed = self.record.changed_secrets(outdated.secret_values(self._context, credentials))
@@ -335,11 +346,12 @@ class Records:
         return SiteFiles(text=snapshot.text, shared_text=snapshot.shared_text)
 
     def _set_revision(self, inventory: Inventory, snapshot: Snapshot, result: Result) -> None:
-        """Add a revision, or update the last one if it has the same settings."""
+        """Add a revision, or update the last one if it has the same settings and defaults."""
         revisions = self.record.revisions
         peer = self._peer_files(inventory)
         own = SiteFiles(text=snapshot.text, shared_text=snapshot.shared_text)
-        if revisions and revisions[-1].settings == snapshot.settings:
+        defaults = current_defaults()
+        if revisions and revisions[-1].settings == snapshot.settings and revisions[-1].defaults == defaults:
             best = min(result, revisions[-1].result, key=("applied", "partial", "failed", "unfinished").index)
             revisions[-1] = revisions[-1].model_copy(update={"result": best})
             recorded = [revisions[-1].files, revisions[-1].peer]
@@ -361,6 +373,7 @@ class Records:
                     peer=peer,
                     settings=dict(snapshot.settings),
                     guarded=outdated.guarded_parts(inventory),
+                    defaults=defaults,
                 )
             )
         self.checkout.mark_seen(revisions[-1].id)

@@ -1,6 +1,6 @@
 """Compare the controller's files with the hosts' record: superseded secrets, reverted changes, protected parts."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
@@ -11,7 +11,7 @@ lazy from cryptography.hazmat.primitives.serialization import Encoding, PublicFo
 
 from kbpg.cluster.records.applied import AppliedRecord, Revision
 from kbpg.cluster.records.checkout import Checkout
-from kbpg.cluster.records.compat_record import predates_record
+from kbpg.cluster.records.compat_defaults import current_defaults
 from kbpg.cluster.records.snapshot import Settings, changed_keys, snapshot_of_contents
 from kbpg.common.text import escape_unprintable
 from kbpg.credentials.model import BACKUP_KEY, USERS, Credentials
@@ -107,6 +107,10 @@ def guarded_parts(inventory: Inventory) -> dict[str, str]:
     return {**found, f"consensus {inventory.consensus}": describe_store_change(inventory)}
 
 
+def host_addresses(parts: Iterable[str]) -> list[str]:
+    return [part.split()[1] for part in parts if part.startswith(("db ", "proxy "))]
+
+
 def describe_store_change(inventory: Inventory) -> str:
     return f"replace the consensus store, {inventory.consensus}"
 
@@ -159,6 +163,8 @@ def find_reverts(record: AppliedRecord, settings: Settings, checkout: Checkout) 
     for key in changed_keys(revisions[-1].settings, settings) if revisions else ():
         value = settings.get(key)
         recorded = [each.settings.get(key) for each in revisions]
+        if {value, recorded[-1]} == {None, current_defaults().get(key)}:
+            continue  # a key was dropped because it has become the default
         source = revisions[
             max((at + 1 for at, each in enumerate(recorded) if each != recorded[-1]), default=0)
         ]
@@ -170,9 +176,7 @@ def find_reverts(record: AppliedRecord, settings: Settings, checkout: Checkout) 
         in_git = recorded[-1] in committed and (
             _count_changes(committed, value, recorded[-1]) >= _count_changes(recorded, value, recorded[-1])
         )
-        if value not in recorded and (
-            in_git or not (checkout.has_full_history or predates_record(key, value))
-        ):
+        if value not in recorded and (in_git or not checkout.has_full_history):
             continue  # a new value
         # Git knows better than the marker, which also survives `git stash` and a change of branch
         edited_here = was_seen and not checkout.is_committed

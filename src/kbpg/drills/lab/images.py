@@ -208,7 +208,7 @@ def _describe_base_image(tag: str, labels: dict[str, str]) -> BaseImage:
 
 
 def choose_pgvector(report: Report, major: int = DEFAULT_MAJOR) -> str:
-    """Return the version that `kbpg init` writes, or an older one if this machine cannot get or run its image."""
+    """Return the default version, or an older one if this machine cannot get or run its image."""
     tag = pgvector_tag(major, CURRENT_PGVECTOR)
     if find_recipe(tag) or _has_public_image(tag) or _try_pull_image(tag, report):
         return CURRENT_PGVECTOR

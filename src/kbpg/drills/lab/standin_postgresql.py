@@ -19,6 +19,7 @@ from kbpg.drills.lab.standin import (
     run_command,
     stand_in_labels,
 )
+from kbpg.inventory.services import Versions
 from kbpg.services.layout import CONTAINER_DATA_PATH
 
 DEBIAN_MAJOR = 17
@@ -111,8 +112,7 @@ PG16_14 = ImageVersions(
 )
 PORTABLE_PGVECTOR = PG16_14.pgvector
 """The newest release that is built from source, and therefore for every major version and CPU."""
-CURRENT_PGVECTOR = "0.8.7"
-"""The release that `kbpg init` writes."""
+CURRENT_PGVECTOR = Versions().pgvector
 RECIPES = (
     PG16_14,
     ImageVersions(

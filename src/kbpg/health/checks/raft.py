@@ -288,7 +288,7 @@ CHECKS = (
         "Raft can lose acknowledged entries",
         Severity.WARNING,
         UNPATCHED_RISK,
-        "set build.patch_patroni: true or consensus: etcd in the inventory, then: {kbpg} apply-all",
+        "set build.patch_patroni: auto or consensus: etcd in the inventory, then: {kbpg} apply-all",
         check_raft_patch,
         explained_by=("cluster-unmanaged",),
     ),

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from ipaddress import IPv4Network, ip_network
+from ipaddress import IPv4Network
 from itertools import combinations
 from typing import Literal
 
@@ -179,10 +179,8 @@ class NoAccidentalAdmission(Requirement):
         found = facts.get_or_none(self._firewall, host.name)
         if found is None or (found.error and self._context.inventory.prepare.firewall == "managed"):
             return _desired_firewall(self._context.inventory, host, port)
-        sources = firewall.allowed_sources_by_port(found.lines or ()).get(port, "everyone").split(", ")
-        if "everyone" in sources:
-            return None
-        return _ipv4_only(ip_network(each) for each in sources if each != "nobody")
+        networks = found.admitted_networks(port)
+        return None if networks is None else _ipv4_only(networks)
 
     def _read_pooler(self, facts: Facts, host: Host) -> Pooler | None:
         ini, hba = (facts.get_or_none(fact, host.name) for fact in (self._ini, self._pooler_hba))

@@ -112,7 +112,7 @@ def _networks(hosts: Iterable[Host]) -> tuple[Network, ...]:
     return merge_networks(ip_network(each.address) for each in hosts)
 
 
-def _scraper_networks(inventory: Inventory) -> list[Network]:
+def scraper_networks(inventory: Inventory) -> list[Network]:
     return [ip_network(each) for each in inventory.monitoring.scrape_from] if inventory.monitoring else []
 
 
@@ -126,7 +126,7 @@ def _db_port_rules(inventory: Inventory, everywhere: Sequence[Network]) -> tuple
         *(PortRule(port, what, _networks(inventory.db)) for port, what in consensus.items()),
         # Scrapers read only public data; changes need more than network access (patroni.yml.j2, allowlist)
         PortRule(
-            ports.patroni, "Patroni's REST API", merge_networks([*everywhere, *_scraper_networks(inventory)])
+            ports.patroni, "Patroni's REST API", merge_networks([*everywhere, *scraper_networks(inventory)])
         ),
         PortRule(ports.postgresql, "PostgreSQL", merge_networks([*everywhere, *direct])),
     )
@@ -137,11 +137,10 @@ def _proxy_port_rules(
 ) -> tuple[PortRule, ...]:
     ports = inventory.ports
     listed = inventory.prepare.allowed_clients
-    scrapers = clients = None
-    if listed is not None:
-        allowed = [*everywhere, *map(ip_network, listed)]
-        scrapers = merge_networks([*allowed, *_scraper_networks(inventory)])
-        clients = merge_networks([*allowed, *_load_balancer_networks(inventory)])
+    # A load balancer's health checks use the statistics port, and its addresses may be among the clients
+    named = [*everywhere, *map(ip_network, listed or ()), *load_balancer_networks(inventory)]
+    clients = None if listed is None else merge_networks(named)
+    scrapers = merge_networks([*named, *scraper_networks(inventory)])
     backup = PortRule(ports.backup, "pgBackRest's server", _networks(inventory.db))
     return (
         *([backup] if inventory.is_repository_host(host.name) else []),
@@ -160,7 +159,7 @@ def _exporter_port_rules(
     if inventory.monitoring is None:
         return ()
     ports = inventory.ports
-    sources = merge_networks([*everywhere, *_scraper_networks(inventory)])
+    sources = merge_networks([*everywhere, *scraper_networks(inventory)])
     pgbouncer = [
         PortRule(process.metrics_port(ports.pgbouncer_metrics), "metrics of PgBouncer", sources)
         for process in pooler_processes(inventory.pgbouncer.processes)
@@ -172,7 +171,7 @@ def _exporter_port_rules(
     )
 
 
-def _load_balancer_networks(inventory: Inventory) -> list[Network]:
+def load_balancer_networks(inventory: Inventory) -> list[Network]:
     """Return the load balancer's IP address, if any. One given by name needs its networks in allowed_clients."""
     try:
         return [ip_network(inventory.cluster.load_balancer or "")]
@@ -203,6 +202,7 @@ def render_unit_file(inventory: Inventory) -> bytes:
 
 TABLE, CHAIN = "kbpg", "input"
 CHAIN_LINE = f"chain {CHAIN}: type filter hook input priority 0 policy accept"
+DORMANT = "table dormant"
 ACCEPT_LOOPBACK = "iifname lo accept"
 ACCEPT_NON_SYN = "tcp flags & ack,fin,rst,syn != syn accept"
 
@@ -400,6 +400,13 @@ class LoadedRules:
     error: str = ""
     unconfirmed: bool = False
 
+    def admitted_networks(self, port: int) -> list[Network] | None:
+        """Return who may connect to the port; None for everyone."""
+        sources = allowed_sources_by_port(self.lines or ()).get(port, "everyone").split(", ")
+        if "everyone" in sources or DORMANT in (self.lines or ()):
+            return None
+        return [ip_network(each) for each in sources if each != "nobody"]
+
 
 @dataclass(frozen=True)
 class RulesFact(ShellFact[LoadedRules]):
@@ -435,7 +442,7 @@ class RulesFact(ShellFact[LoadedRules]):
         try:
             lines = parse_nft_listing(text)
             if awake == "dormant":
-                lines = ("table dormant", *lines)
+                lines = (DORMANT, *lines)
             return LoadedRules(lines, unconfirmed=guard == "unconfirmed")
         except ValueError as error:
             raise NotKnown(str(error)) from error

@@ -95,7 +95,8 @@ ENV LANG=C.UTF-8 LC_ALL=C.UTF-8 \
     PATRONICTL_CONFIG_FILE=/etc/patroni \
     PYTHONUNBUFFERED=1 \
     PG_OOM_ADJUST_FILE=/proc/self/oom_score_adj PG_OOM_ADJUST_VALUE=500
-LABEL kbpg.smallest-ttl=10
+LABEL kbpg.smallest-ttl=20
+LABEL kbpg.omitted-patches="connect-timeout.patch etcd-failsafe.patch poll-interval.patch short-ttl.patch shutdown-wait.patch"
 RUN ldconfig \
  && install -d -o 999 -g 999 -m 0700 /etc/patroni /var/lib/raft /var/lib/postgresql/data \
  && test "$(id -u postgres):$(id -g postgres)" = 999:999

@@ -9,7 +9,7 @@ bootstrap:
     primary_start_timeout: 60
     stall_timeout: 20
     check_timeline: true
-    failsafe_mode: false
+    failsafe_mode: true
     synchronous_mode: quorum
     synchronous_mode_strict: false
     synchronous_node_count: 2
@@ -37,7 +37,7 @@ bootstrap:
         log_temp_files: 64MB
         logging_collector: 'off'
         maintenance_work_mem: 2GB
-        max_connections: 1150
+        max_connections: 1060
         max_parallel_maintenance_workers: 4
         max_parallel_workers: 16
         max_parallel_workers_per_gather: 4
@@ -63,7 +63,7 @@ bootstrap:
         wal_log_hints: 'on'
         wal_retrieve_retry_interval: 500ms
         wal_sender_timeout: 20s
-        work_mem: 20MB
+        work_mem: 23MB
   initdb:
     - encoding: UTF8
     - locale: "C.UTF-8"

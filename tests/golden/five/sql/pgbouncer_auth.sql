@@ -19,7 +19,7 @@ AS $kbpg$
      AND r.rolcanlogin
      AND (r.rolvaliduntil IS NULL OR r.rolvaliduntil OPERATOR(pg_catalog.>) pg_catalog.now())
      AND r.rolpassword LIKE 'SCRAM-SHA-256$%'
-     AND (r.rolname OPERATOR(pg_catalog.=) 'dba' OR NOT (r.rolsuper OR r.rolreplication))
+     AND NOT (r.rolsuper OR r.rolreplication)
 $kbpg$;
 ALTER FUNCTION pgbouncer.user_lookup(pg_catalog.text, boolean) OWNER TO "dba";
 REVOKE ALL ON FUNCTION pgbouncer.user_lookup(pg_catalog.text, boolean) FROM PUBLIC;

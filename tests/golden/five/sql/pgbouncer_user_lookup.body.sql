@@ -5,4 +5,4 @@
      AND r.rolcanlogin
      AND (r.rolvaliduntil IS NULL OR r.rolvaliduntil OPERATOR(pg_catalog.>) pg_catalog.now())
      AND r.rolpassword LIKE 'SCRAM-SHA-256$%'
-     AND (r.rolname OPERATOR(pg_catalog.=) 'dba' OR NOT (r.rolsuper OR r.rolreplication))
+     AND NOT (r.rolsuper OR r.rolreplication)

@@ -1,6 +1,6 @@
 # HAProxy. The first part is the same in the PgBouncer image.
 # Debian's PgBouncer is too old. The pgvector image has PGDG's apt source and its key, so it downloads a current one.
-FROM pgvector/pgvector:0.8.1-pg16-trixie AS download
+FROM pgvector/pgvector:0.8.7-pg16-trixie AS download
 ARG APT_MIRROR
 ARG PIP_INDEX_URL
 COPY ca-bundle.crt /etc/ssl/kbpg-build.crt

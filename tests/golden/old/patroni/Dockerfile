@@ -58,7 +58,7 @@ COPY node.zip /tmp/
 RUN python -B /tmp/node.zip check \
  || { echo "kbpg's hooks do not fit this Patroni release: choose another versions.patroni" >&2; exit 1; }
 
-FROM pgvector/pgvector:0.8.1-pg16-trixie AS node
+FROM pgvector/pgvector:0.8.7-pg16-trixie AS node
 ARG PIP_INDEX_URL
 COPY ca-bundle.crt /etc/ssl/kbpg-build.crt
 LABEL kbpg.revision="it's \"one\" \$HOME \\ more"
@@ -96,7 +96,8 @@ ENV LANG=C.UTF-8 LC_ALL=C.UTF-8 \
     PATRONICTL_CONFIG_FILE=/etc/patroni \
     PYTHONUNBUFFERED=1 \
     PG_OOM_ADJUST_FILE=/proc/self/oom_score_adj PG_OOM_ADJUST_VALUE=500
-LABEL kbpg.smallest-ttl=10
+LABEL kbpg.smallest-ttl=20
+LABEL kbpg.omitted-patches="connect-timeout.patch etcd-failsafe.patch poll-interval.patch short-ttl.patch shutdown-wait.patch"
 RUN ldconfig \
  && install -d -o 999 -g 999 -m 0700 /etc/patroni /var/lib/raft /var/lib/postgresql/data \
  && test "$(id -u postgres):$(id -g postgres)" = 999:999
@@ -109,7 +110,7 @@ USER 999:999
 # Check that the components work together, so that a mismatch fails the build and not a cluster.
 RUN patroni --version && postgres --version && psql --version && pg_rewind --version \
  && python -c "import cryptography.fernet, ctypes, psycopg, ssl" \
- && test -f "$(pg_config --sharedir)/extension/vector--0.8.1.sql"
+ && test -f "$(pg_config --sharedir)/extension/vector--0.8.7.sql"
 WORKDIR /
 # Patroni stops PostgreSQL cleanly on SIGTERM, but not on the base image's SIGINT.
 STOPSIGNAL SIGTERM

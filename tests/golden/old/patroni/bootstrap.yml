@@ -9,7 +9,7 @@ bootstrap:
     primary_start_timeout: 0
     stall_timeout: 20
     check_timeline: true
-    failsafe_mode: false
+    failsafe_mode: true
     synchronous_mode: true
     synchronous_mode_strict: true
     synchronous_node_count: 1
@@ -35,7 +35,7 @@ bootstrap:
         logging_collector: 'off'
         maintenance_work_mem: 64MB
         max_connections: 90
-        max_parallel_maintenance_workers: 0
+        max_parallel_maintenance_workers: 1
         max_parallel_workers: 2
         max_parallel_workers_per_gather: 1
         max_replication_slots: 10

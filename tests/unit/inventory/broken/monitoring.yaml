@@ -11,3 +11,4 @@ db:
   - {name: db-3, address: 10.0.0.122}
 proxies:
   - {name: px-1, address: 10.0.0.11}
+prepare: {firewall: off}

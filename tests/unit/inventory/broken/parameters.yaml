@@ -21,3 +21,4 @@ db:
 proxies:
   - {name: haproxy-01, address: 10.0.0.11}
   - {name: haproxy-02, address: 10.0.0.12}
+versions: {pgvector: 0.8.1}
