@@ -16,6 +16,7 @@ lazy from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519Privat
 from kbpg.common.errors import KbpgError, Refused, UsageError
 from kbpg.common.parallel import awaited_pool, parallel_map
 from kbpg.common.wait import Poll
+from kbpg.credentials.gitignore import ignore_secret
 from kbpg.drills.lab.docker import (
     LABEL,
     NETWORK,
@@ -76,6 +77,7 @@ def ensure_ssh_key(directory: Path) -> str:
         line = key.public_key().public_bytes(
             serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
         )
+        ignore_secret(private)
         write_file_atomically(private, pem.decode(), mode=0o600)
         write_file_atomically(public, f"{line.decode()} {LAB_KEY_COMMENT}\n", mode=0o644)
     return public.read_text().strip()
