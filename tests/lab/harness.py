@@ -25,7 +25,6 @@ from tests.conftest import LOOPBACK
 from kbpg.drills.lab.lab import status
 from kbpg.drills.lab.standin import local_name, stand_in_name
 from kbpg.drills.lab.standin_postgresql import CURRENT_PGVECTOR, pgvector_tag
-from kbpg.inventory.services import DEFAULT_MODE
 from kbpg.services.saved_logs import RETIRED_PREFIX
 
 KBPG = [str(Path(sys.executable).with_name("kbpg"))]
@@ -240,9 +239,8 @@ class Lab:
 
     def rest(self, host: str, path: str = "/patroni") -> dict[str, Any]:
         """Query Patroni's REST API, with or without TLS. The body is returned for error statuses too."""
-        if (
-            self.settings["prepare"].get("firewall", "managed") == "managed"
-        ):  # which does not admit this machine
+        has_firewall = self.settings["prepare"].get("firewall", "managed") == "managed"
+        if has_firewall:  # it does not admit this machine
             body = self.sh(host, f"curl -s -m 3 {self.curl(host, REST, path)}", check=False)
             if not body:
                 raise ConnectionError(f"Patroni on {host} did not respond")
@@ -268,7 +266,7 @@ class Lab:
     @property
     def encrypted(self) -> bool:
         """Whether the lab's inventory requires TLS."""
-        return bool(self.settings.get("tls", DEFAULT_MODE) == "require")
+        return self.settings.get("tls") in (None, "require")
 
     def _rest(self, url: str) -> dict[str, Any]:
         verified = ssl.create_default_context(cafile=self.ca) if url.startswith("https") else None

@@ -244,7 +244,7 @@ def listing(window, gaps=()):
 def cluster(monkeypatch, tmp_path):
     fake = Cluster()
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "inventory.yaml").write_text(f"cluster: {{name: kb}}\n{BACKUP}{HOSTS}")
+    (tmp_path / "inventory.yaml").write_text(f"cluster: {{name: kb, protect: false}}\n{BACKUP}{HOSTS}")
     fake.context = replace(fake.context, inventory=load(tmp_path / "inventory.yaml"))
     for name, value in {
         "cli.trying.soak.open_session_with_spinner": lambda *_: nullcontext(Mock(context=fake.context)),
@@ -315,7 +315,7 @@ def test_a_correct_cluster_passes_and_is_cleaned_up(cluster, capsys, tmp_path):
 
 @pytest.mark.external
 def test_accepting_outdated_files_fails_the_test(cluster, capsys, tmp_path):
-    (tmp_path / "inventory.yaml").write_text(f"cluster: {{name: kb, protect: true}}\n{BACKUP}{HOSTS}")
+    (tmp_path / "inventory.yaml").write_text(f"cluster: {{name: kb}}\n{BACKUP}{HOSTS}")
     assert soak("--events", str(sum(event.count for event in all_events(CAPABILITIES)))) == 1
     assert "accepted outdated files" in capsys.readouterr().err
 
@@ -420,7 +420,9 @@ def test_ctrl_c_ends_overlapping_faults(cluster):
 
 @pytest.mark.external
 def test_a_strict_cluster_shrinks_to_one_host(cluster, monkeypatch, tmp_path):
-    (tmp_path / "inventory.yaml").write_text(f"cluster: {{name: kb, synchronous: strict}}\n{BACKUP}{HOSTS}")
+    (tmp_path / "inventory.yaml").write_text(
+        f"cluster: {{name: kb, synchronous: strict, protect: false}}\n{BACKUP}{HOSTS}"
+    )
     cluster.context = replace(cluster.context, inventory=load(tmp_path / "inventory.yaml"))
     events = [event for event in all_events(CAPABILITIES) if event.name == "shrink-and-grow"]
     monkeypatch.setattr("kbpg.cli.trying.soak.all_events", lambda _: events)

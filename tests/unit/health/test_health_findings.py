@@ -1008,7 +1008,7 @@ def changed_paths(scenario: Scenario, count: int = 50) -> None:
 def test_an_occasional_change_of_search_path_is_no_finding() -> None:
     scenario = Scenario()
     changed_paths(scenario, 49)
-    assert not scenario.diagnose().findings
+    assert "search-path-changed" not in [finding.id for finding in scenario.diagnose().findings]
 
 
 def bypass_haproxy(scenario: Scenario) -> None:

@@ -184,6 +184,7 @@ def test_failed_write_keeps_the_file_and_leaves_no_temporary_file(
     ],
 )
 def test_inventory_validation_applies_to_new_values(file: Path, words: list[str], message: str) -> None:
+    file.write_text(file.read_text() + "versions: {pgvector: 0.8.1}\n")  # it forbids parallel index builds
     before = file.read_bytes()
     with pytest.raises(UsageError) as caught:
         prepare_settings_edit(file, parse_assignments(words))

@@ -17,7 +17,6 @@ from kbpg.cluster.records.applied import (
     read_copies,
 )
 from kbpg.cluster.records.checkout import Checkout
-from kbpg.cluster.records.compat_defaults import current_defaults, pending_defaults
 from kbpg.cluster.records.compat_record import redact_revisions
 from kbpg.cluster.records.image_updates import ImageUpdates
 from kbpg.cluster.records.snapshot import Settings, Snapshot, settings_with_ssh, snapshot_of_contents
@@ -36,6 +35,7 @@ from kbpg.engine.transport.host import Writer
 from kbpg.inventory.load import parse, read_inventory_bytes
 from kbpg.inventory.model import Inventory
 from kbpg.services.data_directory import cluster_record_fact
+lazy from kbpg.cluster.records.compat_defaults import current_defaults, pending_defaults
 
 
 class OutdatedFiles(Refused):

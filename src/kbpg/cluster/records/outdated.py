@@ -11,7 +11,6 @@ lazy from cryptography.hazmat.primitives.serialization import Encoding, PublicFo
 
 from kbpg.cluster.records.applied import AppliedRecord, Revision
 from kbpg.cluster.records.checkout import Checkout
-from kbpg.cluster.records.compat_defaults import current_defaults
 from kbpg.cluster.records.snapshot import Settings, changed_keys, snapshot_of_contents
 from kbpg.common.text import escape_unprintable
 from kbpg.credentials.model import BACKUP_KEY, USERS, Credentials
@@ -22,6 +21,7 @@ from kbpg.inventory.document import DocumentError
 from kbpg.inventory.model import Inventory
 from kbpg.services.files import FileFact
 from kbpg.services.layout import host_paths
+lazy from kbpg.cluster.records.compat_defaults import current_defaults
 
 # --- Secrets ---
 
