@@ -17,7 +17,7 @@ from kbpg.inventory.template import template_path
 @pytest.mark.parametrize(
     "store", [pytest.param(each, marks=pytest.mark.layout(each)) for each in ("etcd", "raft")]
 )
-def test_plan_announces_both_and_pooled_clients_have_no_error(bare, tmp_path, store):
+def test_plan_announces_patroni_5_and_strict_mode(bare, tmp_path, store):
     extract_release(FORMAT_8, tmp_path)
     with running_with(tmp_path, bare, "apply-all") as process:
         assert process.wait(900) == 0
@@ -28,13 +28,20 @@ def test_plan_announces_both_and_pooled_clients_have_no_error(bare, tmp_path, st
     print(plan)
     assert "4.1.6 → 5.0.0" in plan
     assert "strict mode: with no replica left, commits wait" in plan
+    announced_restarts = pgbouncer_restarts(bare)
     with mixed_traffic(bare) as traffic:
         bare.apply()
-        print(store, traffic.check(Impact.SESSIONS))
+        print(store, traffic.check(Impact.SESSIONS, announced_restarts))
 
     assert {bare.rest(host)["patroni"]["version"] for host in bare.db} == {"5.0.0"}
     assert bare.rest(bare.leader(), "/config")["synchronous_mode_strict"]
     bare.assert_healthy()
+
+
+def pgbouncer_restarts(lab):
+    """Return the proxies whose PgBouncer `plan` says will be replaced."""
+    planned = lab.changed(lab.kbpg("plan", "--json"))
+    return [place for place, resource in planned if resource == "container:pgbouncer"]
 
 
 def use_on_lab_hosts(lab, text):
@@ -58,9 +65,10 @@ def take_over(lab):
     changes = lab.kbpg("plan", "--json")
     print(changes.out)
     announced = set(re.findall(r"([\w.]+): the default has changed", changes.out))
+    announced_restarts = pgbouncer_restarts(lab)
     with mixed_traffic(lab) as traffic:
         lab.apply(timeout=1100)
-        print(traffic.check(Impact.SESSIONS))
+        print(traffic.check(Impact.SESSIONS, announced_restarts))
     plan = lab.kbpg("plan")
     assert plan.code == 0, plan.output
     lab.assert_healthy()
