@@ -75,12 +75,12 @@ def check_unknown_prepared_statements(snapshot: Snapshot) -> Iterable[Observatio
 
 
 def check_changed_search_paths(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the nodes on which that happens often enough to slow clients down."""
+    """Yield the nodes on which the session reset often closes a connection because its search_path changed."""
     for host, lines in snapshot.on_nodes(ChangedPathsFact()).items():
         if len(lines) >= MATCHED_LINES:
             yield Observation(
                 host,
-                f"at least {len(lines)} server connections were closed for that reason in the last minute",
+                f"a changed search_path closed at least {len(lines)} server connections in the last minute",
                 lines[-EVIDENCE_LINES:],
             )
 
