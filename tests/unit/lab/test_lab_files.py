@@ -124,7 +124,7 @@ def test_down_keeps_the_key_and_removes_stale_files(tmp_path: Path) -> None:
     for name in ("inventory.yaml", "known_hosts", "credentials/postgres.env"):
         (tmp_path / name).write_text("")
     remove_inventory_and_credentials(tmp_path)
-    assert sorted(file.name for file in tmp_path.iterdir()) == ["id_ed25519", "id_ed25519.pub"]
+    assert sorted(file.name for file in tmp_path.iterdir()) == [".gitignore", "id_ed25519", "id_ed25519.pub"]
     remove_inventory_and_credentials(tmp_path)
 
 
