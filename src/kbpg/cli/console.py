@@ -28,7 +28,7 @@ lazy from rich.spinner import Spinner
 lazy from rich.text import Text
 
 from kbpg.common.errors import CredentialsError, Exit, InventoryError, KbpgError, Refused, describe_os_error
-from kbpg.common.local import ignore_in_git
+from kbpg.common.local import create_state_directory
 from kbpg.common.prompts import Prompter, running_spinners
 from kbpg.common.secret import Mask, Secret, mask_json_strings
 from kbpg.common.text import escape_controls
@@ -120,8 +120,7 @@ def _print_and_save_crash(error: BaseException, options: Options, file_suffix: s
     last = options.mask_secrets(str(error)).partition("\n")[0]
     lines = [f"internal error: {type(error).__name__}: {last}"]
     try:
-        path.parent.mkdir(mode=0o700, exist_ok=True)
-        ignore_in_git(directory, ["*"])
+        create_state_directory(directory)
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
             file.write(text)
     except OSError as problem:

@@ -86,6 +86,7 @@ def test_internal_error_saves_its_traceback_to_a_file(
     )
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
+    assert "*" in (path.parent / ".gitignore").read_text().splitlines()
     text = path.read_text()
     assert "Traceback (most recent call last)" in text
     assert "test_exit_errors.py" in text
