@@ -66,3 +66,8 @@ def test_refusals(command, said, capsys):
     Path("service.key").touch()
     assert run_command_line(command.split()) == 2
     assert said in capsys.readouterr().err
+
+
+def test_uri_for_rails_notes_that_the_rule_rejects_migrations(capsys):
+    assert run_command_line(["uri", "--format", "rails"]) == 0
+    assert "the access rule of kb_app rejects direct connections" in capsys.readouterr().err

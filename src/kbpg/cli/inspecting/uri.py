@@ -106,7 +106,10 @@ def uri(
             hint=f"kbpg access explain {name} ADDRESS --database {database}",
         )
     if form == "rails" and kind is UriKind.POOLED and not access.allows_unpooled:
-        typer.echo(f"note: migrations bypass PgBouncer, which the access rule of {name} rejects", err=True)
+        typer.echo(
+            f"note: migrations connect directly, but the access rule of {name} rejects direct connections",
+            err=True,
+        )
     if note := METHOD_NOTES.get(access.method):
         typer.echo(f"note: {name} {note}", err=True)
         show_password = False
