@@ -41,6 +41,9 @@ def unhurried(monkeypatch):
         "LOG:  statement: create subscription s connection 'host=a password=hunter2' publication p",
         "LOG:  statement: alter subscription s connection 'postgresql://a:hunter2@b/c'",
         f'ERROR:  syntax error at or near "hunter2"\n{PREFIX}STATEMENT:  alter role a password hunter2',
+        f"ERROR:  unrecognized role option \"pasword\"\n{PREFIX}STATEMENT:  CREATE ROLE a PASWORD 'hunter2'",
+        f"ERROR:  syntax error at or near \"'hunter2'\"\n{PREFIX}STATEMENT:  alter user a with\n\t'hunter2'",
+        "LOG:  statement: create user mapping for a server s options (user 'a)', pasword 'hunter2')",
     ],
 )
 def test_only_the_password_is_lost(tmp_path, entry):

@@ -15,7 +15,7 @@ REVIEWED = {
     PGBOUNCER_PROCESSES: "75f67de8614998535e03006dd46d41628b1fb6ec1fa73b843d71da9b2c326f6f",
     WAL_RECEIVER: "ca98223e7ace863dbb5e89a1a53a1864c21f60c06f71b29dce9a309c702a519e",
 }
-REVIEWED_NODE_PACKAGE = "db9d6660baa00f49"
+REVIEWED_NODE_PACKAGE = "541575f4afebeeb7"
 
 
 @pytest.mark.parametrize("script", REVIEWED, ids=lambda script: script.name)

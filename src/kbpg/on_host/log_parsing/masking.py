@@ -24,6 +24,14 @@ _AFTER_KEYWORD = re.compile(
     _FLAGS,
 )
 _ROLE_COMMAND = r"\b (?:create|alter) \s++ (?:role|user|group) \s"
+ROLE_COMMAND = re.compile(_ROLE_COMMAND, _FLAGS)
+_PARSE_ERROR = re.compile(r'syntax error at | at or near "|unrecognized role option "')
+_AFTER_ROLE_NAME = re.compile(rf"(?P<before> {_ROLE_COMMAND} \s*+ \w*+ ) .+", _FLAGS)
+"""In a statement that could not be parsed, the password may be anywhere."""
+_USER_MAPPING_OPTIONS = re.compile(
+    rf"(?P<before> {_ROLE_COMMAND} \s*+ mapping \s [^;(]{{0,500}}+ \( ) (?: {_LITERAL} | [^)] )++", _FLAGS
+)
+"""The statement is logged before the names of its options are checked."""
 _MISQUOTED = re.compile(
     rf"""(?P<before> {_ROLE_COMMAND} (?: (?!{_ROLE_COMMAND}) [^;] ){{0,500}}?
                     (?: [\s'"$] password \s++ (?! ' | null\b ) | [\s'] password (?=") | 'password (?=') ) )
@@ -44,12 +52,14 @@ _REJECTED_VALUES = re.compile(
 )
 """An error's message or detail repeats values of the statement."""
 _URI = re.compile(r"(?P<before>://[^\s:/]*+:)(?P<rest>\S++)")
-_SYNTAX_ERROR = re.compile(r'(?P<before> at or near ").*(?:\n\t.*)*')
+_SYNTAX_ERROR = re.compile(r'(?P<before> (?:at or near|role option) ").*(?:\n\t.*)*')
 """Repeats a part of the statement, without its context."""
 
 
 def mask_passwords(text: str) -> str:
-    masked = text
+    masked = _USER_MAPPING_OPTIONS.sub(rf"\g<before>{MASK}", text)
+    if _PARSE_ERROR.search(text):
+        masked = _AFTER_ROLE_NAME.sub(rf"\g<before> {MASK}", masked)
     if "password" in text.lower():
         if _BOUND_PASSWORD.search(text):
             masked = _PARAMETERS.sub(rf"\g<before>{MASK}", masked)

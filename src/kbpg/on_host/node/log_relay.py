@@ -18,6 +18,7 @@ from contextlib import suppress
 from kbpg.on_host.log_parsing.entries import MAX_ENTRY_LENGTH, Entry
 from kbpg.on_host.log_parsing.formats import parse_heading
 from kbpg.on_host.log_parsing.lines import EPOCH
+from kbpg.on_host.log_parsing.masking import ROLE_COMMAND
 
 PIPE_SIZE = 1 << 20
 """The most that Linux grants by default."""
@@ -92,7 +93,7 @@ def mask_log(data: bytes) -> bytes:
 
 def _may_have_password(text: str) -> bool:
     lowered = text.lower()
-    return any(sign in lowered for sign in _PASSWORD_SIGNS)
+    return any(sign in lowered for sign in _PASSWORD_SIGNS) or bool(ROLE_COMMAND.search(text))
 
 
 def _split_entries(text: str) -> Iterator[str]:
