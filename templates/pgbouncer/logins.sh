@@ -5,12 +5,15 @@
 # PgBouncer reads $current, which links to kbpg's file. While PostgreSQL has other verifiers, it is a corrected copy.
 # Without an answer from PostgreSQL it stays as it is, so that clients can log in during a failover.
 # After it has written its file, kbpg restores the link (steps/resources/userlist.py).
+#
+# A certificate login uses no verifier, so hba.conf rejects the roles in $locked.
 set -u
 export LC_ALL=C
 umask 077
 configuration=$1
 installed=/etc/pgbouncer/userlist.txt
 current=/run/pgbouncer/userlist.txt
+locked=/run/pgbouncer/locked_roles
 directory=/run/pgbouncer/lookup
 socket=$directory/.s.PGSQL.6432
 interval=20 answer_timeout=5
@@ -31,6 +34,20 @@ SELECT 'verifiers: ' || string_agg(coalesce(phash, '$unmatchable'), ' ' ORDER BY
        ) WITH ORDINALITY AS listed(quoted, place)
   LEFT JOIN pgbouncer.user_lookup(replace(substr(quoted, 2, length(quoted) - 2), '""', '"'), true)
     ON phash ~ '^[A-Za-z0-9+/=:\$-]+\$' AND length(phash) < 1000
+SQL
+}
+
+# A new role is in hba.conf before it exists, and is listed only afterwards.
+certificate_roles() {
+    grep -soP '^host \S+ \K\w+(?= \S+ cert$)' /etc/pgbouncer/hba.conf | grep -Fxf <(listed_roles | tr -d '"')
+}
+
+# Unlike user_lookup, this does not require the role to have a password.
+locked_query() {
+    cat << SQL
+SELECT 'locked roles: ' || coalesce(string_agg(DISTINCT name, ','), '') || ';' || chr(10)
+  FROM unnest(string_to_array('$(certificate_roles | paste -sd ,)', ',')) AS name
+ WHERE name NOT IN (SELECT rolname FROM pg_roles WHERE rolcanlogin AND coalesce(rolvaliduntil > now(), true))
 SQL
 }
 
@@ -66,16 +83,19 @@ stop_lookup_pooler() {
     wait "$pooler"
 } 2> /dev/null
 
+# Send the query $2 to the pool $1.
 send_lookup() {
     {
         message '' "\x00\x03\x00\x00user\x00pgbouncer_auth\x00database\x00$1\x00\x00"
-        message Q "$(lookup_query)\x00"
+        message Q "$2\x00"
     } | socat -t "$answer_timeout" - "UNIX-CONNECT:$socket,shut-none,retry=20,interval=0.1"
 } 2> /dev/null
 
 # Set `verifiers` from the pool $1. Fails without a complete answer.
 look_up() {
-    read -r -t "$answer_timeout" -a verifiers < <(send_lookup "$1" | grep -aoP -m 1 'verifiers: \KSCRAM[ -~]*$') &&
+    read -r -t "$answer_timeout" -a verifiers < <(
+        send_lookup "$1" "$(lookup_query)" | grep -aoP -m 1 'verifiers: \KSCRAM[ -~]*$'
+    ) &&
         ((${#verifiers[@]} == $(listed_roles | wc -l)))
 }
 
@@ -96,16 +116,33 @@ replace_current() {
     fi
 } 9< /run/pgbouncer
 
+# Succeeds if the answer of the pool $1 has changed the file. PgBouncer cannot parse an empty line in it.
+replace_locked() {
+    local answer
+    [ -n "$(certificate_roles)" ] || return
+    read -r -t "$answer_timeout" answer < <(
+        send_lookup "$1" "$(locked_query)" | grep -aoP -m 1 'locked roles: \K[\w,]*;$'
+    ) || return
+    [ "$answer" != "$(cat "$locked");" ] || return
+    printf %s "${answer%;}" > "$locked.new" && mv "$locked.new" "$locked"
+}
+
+reload() {
+    kill -HUP 1 # the supervisor forwards it to every process
+    echo "kbpg: a role's password or its permission to log in has changed: reloading PgBouncer" >&2
+}
+
 refresh() {
-    local pooler verifiers=()
+    local pool pooler verifiers=()
     cat "$installed" > "$directory/installed" || return
     [ -n "$(listed_roles)" ] || return
     start_lookup_pooler
-    # A standby site has only replicas
-    if { look_up postgres || look_up postgres_ro; } && write_corrected_copy && replace_current; then
-        kill -HUP 1 # the supervisor forwards it to every process
-        echo "kbpg: a role's password or its permission to log in has changed: reloading PgBouncer" >&2
-    fi
+    for pool in postgres postgres_ro; do # a standby site has only replicas
+        look_up "$pool" || continue
+        write_corrected_copy && replace_current && reload
+        replace_locked "$pool" && reload
+        break
+    done
     stop_lookup_pooler
 }
 

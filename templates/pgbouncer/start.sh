@@ -120,6 +120,7 @@ until socat -u /dev/null "UDP4-SENDTO:127.0.0.1:9,bind=$address" 2> /dev/null; d
 ulimit -n "$(ulimit -Hn)"
 write_configuration
 [ -e "$userlist" ] || ln -sf /etc/pgbouncer/userlist.txt "$userlist"
+touch /run/pgbouncer/locked_roles # see logins.sh
 follow_haproxy &
 follow_roles &
 exec pgbouncer "$configuration"

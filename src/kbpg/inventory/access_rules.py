@@ -29,6 +29,8 @@ NODE_ROLES = {"replicator": REPLICATION, "rewind_user": "postgres"}
 POOLER_MAP = "kbpg_pgbouncer"
 POOLER_BY_CA, POOLER_BY_NAME = "clientcert=verify-ca", f"map={POOLER_MAP}"
 """The options of the records that admit only PgBouncer."""
+LOCKED_WITH_SQL = "@/run/pgbouncer/locked_roles"
+"""Includes the certificate roles that may no longer log in, which templates/pgbouncer/logins.sh writes."""
 
 
 def admitted_db_addresses(inventory: Inventory) -> list[str]:
@@ -246,6 +248,8 @@ def pgbouncer_auth_type(inventory: Inventory) -> str:
 def pgbouncer_records(inventory: Inventory) -> list[HbaRecord]:
     """Return the records for TCP. `client_tls_sslmode` decides whether TLS is required."""
     found = []
+    if certificate_roles(inventory):
+        found.append(HbaRecord("host", (ALL,), (LOCKED_WITH_SQL,), EVERYWHERE, REJECT))
     for role in restricted_roles(inventory):
         if allows_pooled(role):
             names = _databases(inventory, role)

@@ -33,11 +33,11 @@ SUPERVISOR = StartupScript(
 )
 """Runs HAProxy or PgBouncer, and ends the container if it hangs: docs/adr/0038-proxy-supervision.md."""
 PGBOUNCER_LAUNCHER = StartupScript(
-    "pgbouncer/start.sh", "3f264684f81288461d7cb6e5977807577ca57570b8d4f7558ccb18945b077e39"
+    "pgbouncer/start.sh", "27dbe7da21cf7aa3e3617563c756b465e49e99d44e6a4b520772b1c0057401c8"
 )
 """Starts PgBouncer, and chooses the HAProxy that it connects to."""
 PGBOUNCER_LOGINS = StartupScript(
-    "pgbouncer/logins.sh", "2c2e8476a84ae0691afebc053644bf9d8790bd7c77cd77b3906e078af327f61e"
+    "pgbouncer/logins.sh", "98bd7e33170b0aed065eb72fdc8140c8b371478b573d03fd545d2e5bff8cd237"
 )
 """Gives PgBouncer the changes to its roles that were made with SQL."""
 PGBOUNCER_PROCESSES = StartupScript(

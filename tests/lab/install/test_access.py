@@ -7,6 +7,7 @@ import pytest
 from tests.golden.containers import docker
 from tests.lab.access import LDAP_PASSWORD, clients_and_directory, role
 from tests.lab.commands import run
+from tests.lab.faults import psql
 
 from kbpg.inventory.load import load
 from kbpg.operations.access import explain
@@ -78,6 +79,12 @@ def test_rules_hold_on_every_port_before_and_after_a_failover(bare, tmp_path):
         assert [clients.proxies_admitting(each) for each in (service, renewed)] == [0, 2]
         states = {each["id"]: each["state"] for each in bare.json("access", "certificates")["certificates"]}
         assert (states[old], states[new]) == ("revoked", "valid")
+
+        # PostgreSQL does not apply VALID UNTIL to a certificate, so only PgBouncer can reject it
+        psql(bare, bare.leader(), "alter role service valid until '2001-01-01'")
+        bare.until(lambda: clients.proxies_admitting(renewed) == 0, 60, "it is rejected", interval=1)
+        psql(bare, bare.leader(), "alter role service valid until 'infinity'")
+        bare.until(lambda: clients.proxies_admitting(renewed) == 2, 60, "it is admitted", interval=1)
 
         # An outdated checkout does not bring it back
         (bare.ca.parent / f"revoked_{old}.crt").rename(bare.ca.parent / f"client_{old}.crt")
