@@ -83,11 +83,15 @@ RESUME_STREAMING_TIMEOUT = 30.0
 
 @dataclass(frozen=True)
 class RepairContext:
-    """What repair actions need: the cluster, the listener for engine progress, and all installation steps."""
+    """What repair actions need: the cluster, the listener for engine progress, and all installation steps.
+
+    `before_switchover` is called before a step that will switch over changes anything, and may raise to cancel it.
+    """
 
     runtime: Runtime
     listener: ProgressListener | None
     steps: tuple[Step, ...]
+    before_switchover: Callable[[Runtime], None] = lambda runtime: None
 
 
 RepairHandler = Callable[[RepairContext, Repair], str]
@@ -112,6 +116,7 @@ def _apply_step(bench: RepairContext, repair: Repair) -> str:
         runtime.hosts,
         runtime.controller,
         bench.listener,
+        before_switchover=bench.before_switchover,
         before_interruption=require_short_transactions,
     )
     report = run.apply((step,), [*after, *access_check_steps([step], after)])

@@ -1,12 +1,13 @@
 """`kbpg diagnose repair`: ask about each repair, and report its result."""
 
 from collections.abc import Sequence
+from functools import partial
 
 from kbpg.cli.applying.all_sites import read_site_role
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.output import StepPrinter, format_count
 from kbpg.cli.session import Session
-from kbpg.cli.session_setup import runtime_for_session
+from kbpg.cli.session_setup import confirm_switchover, runtime_for_session
 from kbpg.common.errors import Refused
 from kbpg.common.local import format_kbpg_command
 from kbpg.credentials.rotation import RESUME_COMMAND
@@ -87,7 +88,8 @@ def create_repair_loop(
     session: Session, options: Options, console: Console, guide: ConsoleRepairPrompter
 ) -> RepairLoop:
     runtime = runtime_for_session(session, console)
-    bench = RepairContext(runtime, StepPrinter(console), all_steps(options.capabilities))
+    confirm = partial(confirm_switchover, options, console)
+    bench = RepairContext(runtime, StepPrinter(console), all_steps(options.capabilities), confirm)
 
     def run_checks() -> Diagnosis:
         found = diagnose_cluster(session.context, session.hosts, session.unreachable)

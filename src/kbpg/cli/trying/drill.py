@@ -17,7 +17,7 @@ from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
 from kbpg.cli.report.drill import group_runs_by_drill
 from kbpg.cli.report.files import DRILL_FILES, prepare_report_directory, write_report_files
-from kbpg.cli.session_setup import open_session_with_spinner
+from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner
 from kbpg.cli.trying.soak import DEFAULT_RESTORE_COUNT, SOAK_NEEDS, run_soak
 from kbpg.cli.trying.workloads import WORKLOADS_NEEDS, run_workloads
 from kbpg.common.errors import Exit, KbpgError, Refused, UsageError, describe_os_error
@@ -206,6 +206,7 @@ def run_drill_series(
             session.controller,
             lambda text: console.log_line(f"  {text}", Style.QUIET),
         )
+        confirm_switchover(options, console, drill_cluster.runtime)  # any fault may move the primary
         with running.temporary_drill_database(drill_cluster, options.state_directory) as progress:
             for drill in drills_in_run_order(order, drills):
                 console.log_line(f"{drill.name}: {drill.title}", Style.TITLE)
