@@ -443,20 +443,25 @@ class ConnectionFormat:
     """An output format: `of` describes the clients that use it.
 
     `one_address` names the part that contains only the first address, because those clients accept only one.
+    `pooled_note` is what those clients must change to use PgBouncer.
     """
 
     of: str
     write: Callable[[Endpoint], str]
     one_address: str = ""
+    pooled_note: str | None = None
 
-    def single_address_warning(self, to: Endpoint) -> str:
-        """Return a warning if the format omits addresses, otherwise ""."""
-        if not self.one_address or len(to.hosts) == 1:
-            return ""
-        return (
-            f"{self.one_address} contains only {to.hosts[0]}, because these clients accept a single address: they "
-            "cannot connect while that proxy is down; a load balancer avoids this (docs/connecting.md)"
-        )
+    def notes(self, to: Endpoint) -> list[str]:
+        """Return what the user must know that the format cannot express."""
+        notes = []
+        if self.one_address and len(to.hosts) > 1:
+            notes.append(
+                f"{self.one_address} contains only {to.hosts[0]}, because these clients accept a single address: "
+                "they cannot connect while that proxy is down; a load balancer avoids this (docs/connecting.md)"
+            )
+        if self.pooled_note and to.pooled:
+            notes.append(self.pooled_note)
+        return notes
 
 
 DEFAULT_FORMAT = "libpq"
@@ -466,7 +471,12 @@ FORMATS: Mapping[str, ConnectionFormat] = {
     "node": ConnectionFormat("Node.js: pg", format_single_host_url, one_address="the URL"),
     "sqlalchemy": ConnectionFormat("Python: SQLAlchemy with psycopg", format_sqlalchemy_url),
     "django": ConnectionFormat("Python: Django's settings.py", format_django_settings),
-    "asyncpg": ConnectionFormat("Python: asyncpg", format_asyncpg_url),
+    "asyncpg": ConnectionFormat(
+        "Python: asyncpg",
+        format_asyncpg_url,
+        pooled_note="pass create_pool a reset coroutine that does nothing: its RESET ALL discards the connection's "
+        "settings, and is slow before PostgreSQL 18 (docs/applications.md)",
+    ),
     "go": ConnectionFormat("Go: pgx", format_pgx_url),
     "pq": ConnectionFormat("Go: lib/pq", format_go_pq_url, one_address="the URL"),
     "php": ConnectionFormat("PHP: PDO", format_php_pdo),

@@ -80,11 +80,17 @@ def test_urls_have_only_options_that_their_drivers_support(name: str) -> None:
 
 @pytest.mark.parametrize("name", FORMATS)
 def test_single_address_formats_have_a_warning(name: str) -> None:
-    said, text = FORMATS[name].single_address_warning(BOTH), written(name)
-    assert bool(said) == (name in ("node", "pq", "env", "docker"))
-    assert said or "192.0.2.12" in text
+    has_warning = any("contains only 192.0.2.11" in note for note in FORMATS[name].notes(BOTH))
+    assert has_warning == (name in ("node", "pq", "env", "docker"))
+    assert has_warning or "192.0.2.12" in written(name)
     balanced = Endpoint(("192.0.2.10",), 6432, "shop", "shop")
-    assert FORMATS[name].single_address_warning(balanced) == ""
+    assert FORMATS[name].notes(balanced) == []
+
+
+def test_asyncpg_has_a_note_about_its_reset_only_for_pgbouncer() -> None:
+    (note,) = FORMATS["asyncpg"].notes(BOTH)
+    assert "RESET ALL" in note
+    assert FORMATS["asyncpg"].notes(LEADER) == []
 
 
 def test_jdbc() -> None:

@@ -256,6 +256,6 @@ def _connection_settings(context: Context, name: str, form: str, fast_detection:
         show_password=True,
         fast_detection=fast_detection,
     )
-    if alone := FORMATS[form].single_address_warning(endpoint):
-        typer.echo(f"note: {alone}", err=True)
+    for note in FORMATS[form].notes(endpoint):
+        typer.echo(f"note: {note}", err=True)
     return FORMATS[form].write(endpoint)

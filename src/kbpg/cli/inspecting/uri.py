@@ -132,8 +132,8 @@ def uri(
         text = json.dumps({"kind": kind.value, "uri": text, "format": form})
     if show_password and context.credentials.previous:
         typer.echo("a password rotation is unfinished: this is the new password", err=True)
-    if alone := FORMATS[form].single_address_warning(endpoint):
-        typer.echo(f"note: {alone}", err=True)
+    for note in FORMATS[form].notes(endpoint):
+        typer.echo(f"note: {note}", err=True)
     print_unmasked(text)
 
 
