@@ -93,6 +93,17 @@ def test_a_killed_cutover_is_finished_once_the_old_primary_has_stopped(cluster):
     assert_served_without_kbpg(cluster, table, [1, 2])
 
 
+def test_latest_includes_the_commits_since_a_declined_restore(cluster):
+    table = cluster.create_table(1)
+    declined = cluster.kbpg("restore", "--to", "latest")
+    assert declined.code != 0, declined.output
+    assert "copy-restored" in cluster.data_directories()
+    cluster.insert(table, 2)
+
+    assert not cluster.json("restore", "--to", "latest")["reused"]
+    cluster.assert_rows_on_every_node(table, [1, 2])
+
+
 def test_the_copy_of_a_killed_cutover_is_reused(cluster):
     table, target = create_table_in_a_new_tablespace(cluster), cluster.now()
     cluster.insert(table, 2)

@@ -58,5 +58,5 @@ def test_its_copy_is_never_reused_for_a_cutover():
     target = Target("xid", "7")
     goal = RestoreGoal(text="", target=target, replica="h5")
     copy = ExistingCopy(RestoreCopy.as_planned(goal, PLANNED), seconds=1, idle=0, load=JobState())
-    assert is_reusable(copy, CopyRequest("", target, "shop", "public.a", "h5"))
-    assert not is_reusable(copy, CopyRequest("", target))
+    assert is_reusable(copy, CopyRequest("", target, "shop", "public.a", "h5"), lambda: copy.request.plan)
+    assert not is_reusable(copy, CopyRequest("", target), lambda: copy.request.plan)

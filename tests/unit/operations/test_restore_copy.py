@@ -30,6 +30,10 @@ def request(text, database="", part="", **options):
     return CopyRequest(text, parse_target(text, **options), database, part)
 
 
+def same_plan():
+    return PLANNED.plan
+
+
 def job(text, idle=0, **more):
     """Return a job that took five minutes."""
     goal = RestoreGoal(text=text, target=parse_target(text))
@@ -43,21 +47,26 @@ def job(text, idle=0, **more):
         ("2020-12-24 08:30", 0, "2020-12-24 08:31", False),
         ("xid:7", DAY, "xid:7", True),
         ("xid:7", 0, "xid:8", False),
-        ("latest", 300, "latest", True),
-        ("latest", 301, "latest", False),
-        ("name:release", 301, "name:release", False),
+        ("name:release", 0, "name:other", False),
         ("10m", 3600, "10m", True),
         ("10m", 3601, "10m", False),
         ("10m", 0, "11m", False),
     ],
 )
 def test_a_copy_is_reused_while_its_target_means_the_same(earlier, idle, text, reused):
-    assert is_reusable(job(earlier, idle), request(text)) is reused
+    assert is_reusable(job(earlier, idle), request(text), same_plan) is reused
+
+
+@pytest.mark.parametrize("text", ["latest", "name:release"])
+def test_a_copy_for_a_moving_target_is_reused_only_if_it_ends_at_the_same_record(text):
+    later = replace(PLANNED.plan, lsn=PLANNED.plan.lsn + 8)
+    assert is_reusable(job(text, DAY), request(text), same_plan)
+    assert not is_reusable(job(text, 0), request(text), lambda: later)
 
 
 @pytest.mark.parametrize("option", ["exclusive", "allow_damaged"])
 def test_other_options_need_another_copy(option):
-    assert not is_reusable(job("xid:7"), request("xid:7", **{option: True}))
+    assert not is_reusable(job("xid:7"), request("xid:7", **{option: True}), same_plan)
 
 
 @pytest.mark.parametrize(
@@ -66,7 +75,7 @@ def test_other_options_need_another_copy(option):
 )
 def test_a_copy_whose_table_was_renamed_serves_only_that_table(database, part, reused):
     earlier = job("xid:7", selection=Selection("app", "a.b", "restored"))
-    assert is_reusable(earlier, request("xid:7", database, part)) is reused
+    assert is_reusable(earlier, request("xid:7", database, part), same_plan) is reused
 
 
 @pytest.fixture
@@ -155,6 +164,13 @@ def test_only_a_failed_job_discards_the_copy(cluster, error, kept):
 def test_the_same_command_reattaches_unless_there_was_a_failover(cluster, timeline, reused):
     cluster.pending, cluster.replies["copy-state"], cluster.timeline = PENDING, job("xid:7"), timeline
     assert bool(make_copy(cluster).earlier) == ("start-job" not in cluster.events) == reused
+
+
+def test_a_kept_copy_for_latest_is_replaced_after_a_commit(cluster):
+    cluster.pending, cluster.replies["copy-state"] = PENDING, job("latest")
+    cluster.replies["plan"] = replace(PLANNED, plan=replace(PLANNED.plan, lsn=PLANNED.plan.lsn + 8))
+    assert make_copy(cluster, "latest").earlier is None
+    assert cluster.events.index("remove") < cluster.events.index("start-job")
 
 
 @pytest.mark.parametrize(("newest", "reused"), [(1, True), (2, False)])

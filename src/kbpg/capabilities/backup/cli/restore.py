@@ -329,8 +329,6 @@ def _restore_to_target(
     console.stop_spinner()
     ready = f"a copy as of {copy.target} is ready on {copy.change.to}"
     console.log([Line(ready, Style.GOOD), *map(Line, describe_recovery(copy.recovered))])
-    if copy.earlier and copy.target.kind == "latest":
-        console.log([Line("this copy was started earlier, and lacks the commits since then", Style.WARNING)])
     with _mention_kept_copy_on_error(console, KbpgError):
         if show and not (copy.earlier and copy.earlier.selection):
             database = request.database or runtime.context.inventory.cluster.database

@@ -3,7 +3,7 @@
 The copy is made by a job on its host. It stays there if kbpg is interrupted, and the same command reuses it.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC
@@ -13,6 +13,7 @@ from typing import Any
 from kbpg.capabilities.backup.operations.delayed_replica import pause_replay
 from kbpg.capabilities.backup.operations.restore_placement import (
     CopyPlacement,
+    DiskSpace,
     has_placeholder,
     read_disk_space_by_host,
     read_primary_and_replica_disk_space,
@@ -62,7 +63,7 @@ from kbpg.on_host.backup.messages import (
     Selection,
     StartCopy,
 )
-from kbpg.on_host.backup.planner import MISSING_WAL, Target
+from kbpg.on_host.backup.planner import MISSING_WAL, RecoveryPlan, Target
 from kbpg.operations.reinit import start_container
 from kbpg.services.agent_client import AgentFailed
 from kbpg.services.files import directory_timestamp
@@ -103,6 +104,15 @@ class RestoredCopy:
     earlier: ExistingCopy | None
 
 
+@dataclass(frozen=True)
+class _PlannedCopy:
+    """The `job` as planned on `host`. `disk_space` is empty unless the copy goes next to a streaming replica."""
+
+    host: str
+    job: RestoreCopy
+    disk_space: Mapping[str, DiskSpace]
+
+
 def restore_or_reuse_copy(
     runtime: Runtime,
     request: CopyRequest,
@@ -120,7 +130,11 @@ def restore_or_reuse_copy(
         else None
     )
     valid = change and (request.database or _is_valid_for_cutover(runtime, change, primary, timeline))
-    if change and valid and earlier and is_reusable(earlier, request):
+
+    def plan_again() -> RecoveryPlan:
+        return _plan_copy(runtime, request, primary).job.plan
+
+    if change and valid and earlier and is_reusable(earlier, request, plan_again):
         runtime.report(f"{change.to}: reusing the copy recorded at {change.stamp}")
         job = earlier.request
     else:
@@ -151,12 +165,14 @@ def _is_valid_for_cutover(runtime: Runtime, change: Cutover, primary: str, timel
     return all(end.timeline < change.new_timeline for end in ends)
 
 
-def is_reusable(copy: ExistingCopy, request: CopyRequest) -> bool:
+def is_reusable(copy: ExistingCopy, request: CopyRequest, plan_again: Callable[[], RecoveryPlan]) -> bool:
     if (copy.request.replica or "") != request.replica:
         return False
     renamed = copy.selection
     if renamed and (renamed.database, renamed.part) != (request.database, request.part):
         return False
+    if request.target.kind in agent.MOVING_TARGETS:
+        return copy.request.target == request.target and copy.request.plan == plan_again()
     return agent.is_copy_reusable_for_target(copy, request.text, request.target)
 
 
@@ -211,24 +227,17 @@ def _check_restore_without_primary(runtime: Runtime, *, is_partial: bool) -> Non
         runtime.report(f"to get one without a restore: {verdict.advice('kbpg')}")
 
 
-def _plan_and_reserve_host(
-    runtime: Runtime,
-    request: CopyRequest,
-    primary: str,
-    timeline: int,
-    confirm: Callable[[CopyPlacement], None],
-) -> tuple[Cutover, RestoreCopy]:
-    """Plan the recovery and reserve a host for it. Return its state file and the job's request."""
+def _plan_copy(runtime: Runtime, request: CopyRequest, primary: str) -> _PlannedCopy:
     goal = RestoreGoal(text=request.text, target=request.target)
-    has_replica = bool(primary) and runtime.context.inventory.has_failover and not request.replica
+    disk_space: Mapping[str, DiskSpace] = {}
     if request.replica:
         host = request.replica
         now = commit_and_switch_wal(runtime, primary)
         has_all_wal = _await_wal_for_delayed_replica(runtime, host, primary, now)
         goal = replace(goal, now=now, replica=host, use_archive=not has_all_wal)
-    elif has_replica:
-        rooms = read_primary_and_replica_disk_space(runtime, primary)
-        host = max(rooms.keys() - {primary}, key=lambda name: (rooms[name].free, name))
+    elif primary and runtime.context.inventory.has_failover:
+        disk_space = read_primary_and_replica_disk_space(runtime, primary)
+        host = max(disk_space.keys() - {primary}, key=lambda name: (disk_space[name].free, name))
         now = commit_and_switch_wal(runtime, primary)
         _await_wal_received(runtime, host, now.switched)
         goal = replace(goal, now=now)
@@ -237,12 +246,26 @@ def _plan_and_reserve_host(
         goal = replace(goal, now=commit_and_switch_wal(runtime, primary))
     else:
         host = _most_advanced_host(runtime)
-    job = RestoreCopy.as_planned(goal, _plan_recovery(runtime, host, goal))
+    return _PlannedCopy(host, RestoreCopy.as_planned(goal, _plan_recovery(runtime, host, goal)), disk_space)
+
+
+def _plan_and_reserve_host(
+    runtime: Runtime,
+    request: CopyRequest,
+    primary: str,
+    timeline: int,
+    confirm: Callable[[CopyPlacement], None],
+) -> tuple[Cutover, RestoreCopy]:
+    """Plan the recovery and reserve a host for it. Return its state file and the job's request."""
+    planned = _plan_copy(runtime, request, primary)
     # Only now: a mistyped target must not cost an existing copy
     if discard_pending_copy(runtime):
-        return _plan_and_reserve_host(runtime, request, primary, timeline, confirm)
-    if has_replica:
-        placement = require_copy_placement(rooms, primary, job.size, clients=not request.database)
+        planned = _plan_copy(runtime, request, primary)
+    host, job = planned.host, planned.job
+    if planned.disk_space:
+        placement = require_copy_placement(
+            planned.disk_space, primary, job.size, clients=not request.database
+        )
     else:
         placement = CopyPlacement(host)
         free = read_disk_space_by_host(runtime, [host])[host].free
@@ -253,8 +276,8 @@ def _plan_and_reserve_host(
             )
     if placement.costs_a_replica:
         confirm(placement)
-    if placement.vacated:  # the replica's own WAL goes with its data
-        await_archived(runtime, primary, now.segment)
+    if placement.vacated and job.now:  # the replica's own WAL goes with its data
+        await_archived(runtime, primary, job.now.segment)
     change = Cutover(primary, placement.host, COPY, directory_timestamp(), timeline, COPYING)
     progress = restore_progress(runtime, change)
     progress.begin(RestorePhase.RESERVE_HOST)

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 RELATIVE_REUSE = 3600.0
 """Seconds for which repeating a relative target such as `10m` still means the same point in time."""
+MOVING_TARGETS = ("latest", "name")
+"""The kinds of target that mean a later position after another commit or restore point."""
 OnProgress = Callable[[str, float], None]
 """Receives a job's phase and its percentage."""
 
@@ -74,15 +76,15 @@ def run_job(
 
 
 def is_copy_reusable_for_target(copy: ExistingCopy, text: str, target: Target) -> bool:
-    """Return whether an earlier copy can stand in for a restore to `target`, which the user wrote as `text`."""
+    """Return whether an earlier copy can stand in for a restore to `target`, which the user wrote as `text`.
+
+    False for the `MOVING_TARGETS`, whose recovery plans the caller must compare.
+    """
     earlier = copy.request.target
-    if replace(earlier, value=target.value) != target:
+    if target.kind in MOVING_TARGETS or replace(earlier, value=target.value) != target:
         return False
-    if earlier == target and target.kind not in ("latest", "name"):
-        return True
-    # What the other targets mean changes with time: reuse the copy until it has waited as long as it took to make
-    limit = max(copy.seconds, RELATIVE_REUSE if target.kind == "time" else 0)
-    return copy.request.text == text and copy.idle <= limit
+    is_repeated_relative_time = copy.request.text == text and copy.idle <= max(copy.seconds, RELATIVE_REUSE)
+    return earlier == target or is_repeated_relative_time
 
 
 def login_roles(credentials: Credentials, live: Mapping[str, Mapping[str, Any]]) -> dict[str, LoginRole]:
