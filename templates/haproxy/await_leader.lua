@@ -13,13 +13,35 @@ core.register_fetches("primaries", function()
     return count
 end)
 
+-- A primary that is shutting down rejects logins before a health check notices. So kbpg has the direct clients wait
+-- beforehand (pause-guard.sh), for at most the given seconds. Its own checks come from this host's address.
+local LOGIN_SECONDS = 0.25 -- for a login that has just been admitted
+local held_until, last_direct_login = 0, 0
+
+local function now()
+    local time = core.now()
+    return time.sec + time.usec / 1e6
+end
+
+local function can_be_held(txn)
+    return txn:get_var("sess.direct") and txn.f:src() ~= txn.f:dst()
+end
+
+core.register_cli({ "hold-logins" }, "hold-logins SECONDS", function(_, _, seconds)
+    held_until = now() + tonumber(seconds)
+    while now() < math.min(held_until, last_direct_login + LOGIN_SECONDS) do
+        core.msleep(PAUSE)
+    end
+end)
+
 -- Return whether a client keeps waiting, and whether there is a primary. After a reload this worker runs no health
 -- checks: its waiting clients must reconnect to the new one.
 local function waits(txn, ends)
     if not txn.req:may_recv() or core.get_info()["Stopping"] ~= 0 then
         return false, false
     end
-    local ready = nodes.has_primary()
+    local is_held = now() < held_until and can_be_held(txn)
+    local ready = not is_held and nodes.has_primary()
     return not ready and not nodes.is_isolated() and core.now().sec < ends, ready
 end
 
@@ -32,6 +54,9 @@ core.register_action("await_leader", { "tcp-req" }, function(txn, patience)
     end
     if not ready then
         return act.ABORT
+    end
+    if can_be_held(txn) then
+        last_direct_login = now()
     end
 end, 1)
 

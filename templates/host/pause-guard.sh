@@ -6,7 +6,8 @@
 # The time limit includes the wait for open transactions. From "h" on, at most $10 seconds of it are left.
 # Each "+" adds PAUSE_EXTENSION (cluster/pooler_pause.py) to the time limit.
 # Between "f" and "u" the pools are frozen (cluster/pool_freeze.py), which a reload undoes.
-# "f", "h" and "?" are confirmed, which shows kbpg that the guard has not begun to resume the clients.
+# From "l" until the guard exits, HAProxy makes new direct connections wait (await_leader.lua).
+# "f", "h", "l" and "?" are confirmed, which shows kbpg that the guard has not begun to resume the clients.
 # $11 is the text of resume-pgbouncer.sh. The remaining arguments are kbpg's console connections, which that closes.
 trap '' HUP PIPE
 umask 077
@@ -18,8 +19,10 @@ in_time() { [ $(($(date +%s) - began)) -lt "$bound" ]; }
 asked() { timeout -k 1 "$patience" docker "$@" 2>/dev/null; }
 tell() { printf '%s %s\n' "$(date -u +%Y-%m-%dT%H:%M:%SZ)" "$1" >>"$note"; }
 confirm() { echo kbpg-guard:confirmed; }
+haproxy() { asked exec "$proxy" sh -c "echo '$1' | socat -t 2 - /run/haproxy/admin.sock"; }
+hold_logins() { haproxy "hold-logins $1" >/dev/null; }
 leads() {
-  asked exec "$proxy" sh -c 'echo "show stat primary -1 -1" | socat -t 2 - /run/haproxy/admin.sock' |
+  haproxy 'show stat primary -1 -1' |
     awk -F, -v leaving="$leaving" '
       $1 == "primary" && $2 !~ /^(FRONTEND|BACKEND)$/ && $2 != leaving && $18 ~ /^UP/ { up = 1 }
       END { exit !up }'
@@ -54,6 +57,7 @@ while :; do
       [ "$bound" -le "$held_until" ] || bound=$held_until
       tell "the switchover was requested"
       ;;
+    l) trap 'hold_logins 0' EXIT; hold_logins "$hold"; confirm ;;
     +) extended=yes bound=$((bound + 10)); tell "the pause was extended to $bound s for a checkpoint" ;;
     r) asked_to=yes why="RESUME failed on the PgBouncer console"; break ;;
     d) rm -f "$note"; exit 0 ;;

@@ -350,7 +350,7 @@ class Lab:
             dbname=more.pop("dbname", "keybuzz"),
             user=self.credentials[user],
             password=self.credentials[password],
-            connect_timeout=5,
+            connect_timeout=more.pop("connect_timeout", 5),
             autocommit=True,
             prepare_threshold=None,
             **more,

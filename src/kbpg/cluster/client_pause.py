@@ -50,6 +50,7 @@ def pause_clients(
     leaving = "" if stays else primary
     with PoolerPause(runtime, proxies, doing, leaving, lenient=pause_options.lenient) as clients:
         _drain(runtime, rule, clients)
+        clients.hold_direct_logins()
         yield clients
 
 
@@ -78,6 +79,7 @@ def pause_for_restore(runtime: Runtime, primary: str, doing: str) -> Iterator[Po
         rule.read_sessions()
         rule.report_disconnects()
         clients.hold()
+        clients.hold_direct_logins()
         yield clients
 
 

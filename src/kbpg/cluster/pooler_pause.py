@@ -93,6 +93,10 @@ class PauseGuard:
         """Tell the guard that the switchover is being requested. Return whether it confirms that."""
         return self._request(b"h")
 
+    def hold_direct_logins(self) -> bool:
+        """Have HAProxy make new direct connections wait until the guard exits. Return whether it confirms that."""
+        return self._request(b"l")
+
     def announce_freeze(self) -> bool:
         """Have the guard also reload PgBouncer if it has to resume it. Return whether it confirms that."""
         return self._request(b"f")
@@ -460,6 +464,10 @@ class PoolerPause:
         context = self._runtime.context
         self.ends = min(announced + pause_time_limit(context), self.since + longest_pause(context))
         self._progress.begin(PausePhase.HOLD)
+
+    def hold_direct_logins(self) -> None:
+        """Call this last before the primary stops. Raises `HostError` if a guard is gone."""
+        self._run_per_proxy_in_parallel(lambda clients: clients.ask_guard(PauseGuard.hold_direct_logins))
 
     def extend(self) -> None:
         """Raise the guards' time limit by `PAUSE_EXTENSION`."""

@@ -1,5 +1,10 @@
 """Switchovers that go wrong never leave clients paused, and never lose an acknowledged row."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import psycopg
 import pytest
 from tests.lab.faults import await_findings, primary_and_replicas
 from tests.lab.harness import PROXIES, killed_on_exit
@@ -23,6 +28,36 @@ def test_clients_resume_if_kbpg_is_killed_during_the_pause(cluster):
     cluster.await_streaming(60)
     assert (load.seen().errors, cluster.leader()) == ((), first)
     cluster.everywhere(f"test ! -e {PAUSE_FILE}", PROXIES)
+
+
+def test_no_direct_login_fails_in_ten_switchovers(cluster):
+    stop = threading.Event()
+    logins, failures = [], []
+
+    def connect_for_each_transaction(proxy):
+        while not stop.is_set():
+            try:
+                connection = cluster.connect(proxy, 5432, connect_timeout=30)
+            except psycopg.OperationalError as error:
+                failures.append(str(error))
+                continue
+            # A transaction that is open when the primary stops is cut
+            with suppress(psycopg.OperationalError), connection:
+                logins.append(connection.execute("select inet_server_addr(), pg_is_in_recovery()").fetchone())
+
+    with ThreadPoolExecutor() as threads:
+        clients = [threads.submit(connect_for_each_transaction, proxy) for proxy in PROXIES]
+        try:
+            for _ in range(10):
+                cluster.json("switchover")
+                cluster.await_streaming(60)
+        finally:
+            stop.set()
+    for client in clients:
+        client.result()
+    assert failures == []
+    assert len({address for address, _ in logins}) > 1
+    assert not any(is_replica for _, is_replica in logins)
 
 
 def test_clients_resume_if_the_candidate_dies_during_the_pause(cluster):

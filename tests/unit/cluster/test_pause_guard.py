@@ -1,6 +1,7 @@
 """The PgBouncer pause guard, run by a real shell with a fake `docker` that logs its arguments."""
 
 import os
+import re
 import signal
 import subprocess
 import time
@@ -170,6 +171,17 @@ def test_completed_pause_leaves_no_state_file(shell: Shell) -> None:
     assert shell.end() == 0
     assert not shell.note.exists()
     assert not shell.resumed
+
+
+@pytest.mark.external
+@pytest.mark.parametrize("last_word", [b"d", b"r", b""], ids=["done", "asked to resume", "kbpg is killed"])
+def test_direct_logins_are_held_until_the_guard_exits(shell: Shell, last_word: bytes) -> None:
+    shell.start(hold=20, leaving="db-1")
+    shell.report(b"hl" + last_word)
+    shell.hang_up()
+    assert shell.end() == 0
+    assert re.findall(r"hold-logins (\d+)", shell.log.read_text()) == ["20", "0"]
+    assert "hold-logins 0" in shell.log.read_text().splitlines()[-1]
 
 
 @pytest.mark.external
