@@ -41,6 +41,7 @@ class Client:
     pooled: bool = True
     repeats: bool = False
     application: str = "worker"
+    locks: tuple[str, ...] = ()
 
 
 class Traffic(Simulation):
@@ -134,7 +135,7 @@ class Traffic(Simulation):
             proxy=client.proxy,
             application=client.application,
             is_on_primary=client.node == "db-1",
-        )
+        )._replace(advisory_locks=client.locks)
 
     def _terminate(self, runtime, sessions):
         self.terminated += [each.row.pid for each in sessions]

@@ -42,6 +42,8 @@ def pause_clients(
     proxies = proxies_with_running_pgbouncer(runtime, pause_options.without)
     interruption = Interruption(primary=True, replicas=frozenset(replicas))
     rule = SessionRule(runtime, interruption, pause_options.without)
+    if rule.await_advisory_locks() > QUIET_SECONDS:
+        try_checkpoint(runtime, primary)  # what was written meanwhile would prolong the pause
     rule.await_quiet_instant()
     if rule.older_than(
         QUIET_SECONDS
@@ -62,6 +64,7 @@ def pause_proxy_clients(
     affected = runtime.context.proxy_names if interruption.primary else [runtime.place, *dependents]
     proxies = [name for name in proxies_with_running_pgbouncer(runtime) if name in affected]
     rule = SessionRule(runtime, interruption)
+    rule.await_advisory_locks()
     rule.await_quiet_instant()
     with PoolerPause(runtime, proxies, doing, lenient=True) as clients:
         _drain(runtime, rule, clients)

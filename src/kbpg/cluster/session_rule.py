@@ -2,7 +2,8 @@
 
 A transaction on the primary that came through a proxy, and any in a PgBouncer that must be paused, is *blocking*.
 It is waited for. If it outlasts `pgbouncer.transaction_wait`, the command is refused, unless the user has agreed to
-cut it. Any other transaction gets a bounded time, and is then reported and cut. Idle sessions are only counted.
+cut it. Any other transaction, and a direct session's advisory lock, gets a bounded time, and is then reported and
+cut. Idle sessions are only counted.
 
 `client_pause.py` and `replica_drain.py` keep new work away meanwhile. See docs/adr/0010-pause-guard.md.
 """
@@ -108,6 +109,29 @@ class SessionRule:
         if self._reader.may_have_missed_primary:
             self._runtime.report("warning: could not check the primary for long transactions")
 
+    def await_advisory_locks(self) -> float:
+        """Wait up to `max_wait` for the locks that are held now, and return the seconds waited.
+
+        Call this before `await_quiet_instant`, so that it does not use up the time for finding one.
+        """
+        began = time.monotonic()
+        self.read_sessions()
+        locks = {lock for each in self._disconnected for lock in each.advisory_locks}
+        if not locks:
+            return 0.0
+        has_reported = False
+        for _ in Poll(self.max_wait, POLL_INTERVAL):
+            self.read_sessions()
+            holders = [each for each in self.sessions if each.advisory_locks & locks]
+            if not holders:
+                break
+            if not has_reported and time.monotonic() - began > QUIET_SECONDS:
+                self._runtime.report(
+                    f"waiting for up to {self.max_wait:g} s for advisory locks, such as that of {holders[0]}"
+                )
+                has_reported = True
+        return time.monotonic() - began
+
     def await_quiet_instant(self) -> None:
         """Wait for `limit` for an instant without an old transaction, and then only for one without a long one.
 
@@ -171,7 +195,9 @@ class SessionRule:
         sessions = [each for each in self._disconnected if each.pgbouncer not in paused]
         transactions = [each for each in sessions if each.in_transaction]
         self._report_list("warning: these transactions may be cut:", transactions)
-        if idle := len(sessions) - len(transactions):
+        lock_holders = [each for each in sessions if each.advisory_locks]
+        self._report_list("warning: these sessions may lose their advisory locks:", lock_holders)
+        if idle := sum(not (each.in_transaction or each.advisory_locks) for each in sessions):
             self._runtime.report(f"idle sessions that may be disconnected: {idle}")
         if unreadable := self._reader.unreadable_nodes:
             self._runtime.report(f"could not list the sessions on {', '.join(unreadable)}")

@@ -81,6 +81,7 @@ def _after_open_transactions(runtime: Runtime) -> Iterator[None]:
             interruption = replace(interruption, primary=bool(node and node.is_primary))
         if interruption:
             rule = SessionRule(runtime, interruption)
+            rule.await_advisory_locks()
             rule.await_quiet_instant()
             rule.cut_long_transactions()
             rule.report_disconnects()

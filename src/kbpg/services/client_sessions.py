@@ -32,6 +32,7 @@ class SessionRow(NamedTuple):
     seconds: float | None
     address: str | None
     is_on_primary: bool
+    advisory_locks: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -43,8 +44,10 @@ class SessionRowsFact(SqlFact[Sequence[SessionRow]]):
     query = """
         select pid, usename::text, datname::text, application_name, coalesce(state, ''),
                coalesce(xact_start, backend_start)::text, extract(epoch from clock_timestamp() - xact_start)::float8,
-               nullif(host(client_addr), '127.0.0.1'), not pg_is_in_recovery()
+               nullif(host(client_addr), '127.0.0.1'), not pg_is_in_recovery(), coalesce(held.keys, '{}')
           from pg_catalog.pg_stat_activity
+          left join (select pid, array_agg(concat_ws('/', classid, objid, objsubid)) from pg_catalog.pg_locks
+                      where locktype = 'advisory' and granted group by pid) as held (pid, keys) using (pid)
          where backend_type = 'client backend' and usename is not null and datname is not null
     """
 
@@ -83,6 +86,13 @@ class ClientSession:
     def seconds(self) -> float:
         """The age of its transaction; 0 outside one."""
         return self.row.seconds or 0.0
+
+    @property
+    def advisory_locks(self) -> set[tuple[str, int, str]]:
+        """Each with its node and pid. A client of PgBouncer has none that outlasts its transaction."""
+        return (
+            set() if self.pgbouncer else {(self.node, self.row.pid, key) for key in self.row.advisory_locks}
+        )
 
     @property
     def backend(self) -> Backend:
@@ -163,7 +173,10 @@ class SessionReader:
 
 
 def _is_application(session: ClientSession) -> bool:
-    """A pooled session may still have the application name of an earlier client."""
+    """A pooled session may still have the application name of an earlier client.
+
+    The agents and pgBackRest hold advisory locks of their own, which are left out with them.
+    """
     row = session.row
     if session.pgbouncer or row.application == DRILL_APPLICATION:
         return True

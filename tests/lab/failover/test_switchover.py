@@ -104,6 +104,28 @@ def test_a_switchover_warns_of_unlogged_tables_and_waits_for_a_long_transaction(
     cluster.await_streaming(60)
 
 
+def test_a_switchover_waits_for_a_jobs_advisory_lock_and_lists_one_that_is_never_released(cluster):
+    primary = cluster.leader()
+    with (
+        cluster.connect(PROXIES[0], 5432, application_name="job") as job,
+        cluster.connect(PROXIES[1], 5432, application_name="scheduler") as scheduler,
+        no_client_errors(cluster),
+    ):
+        job.execute("select pg_advisory_lock(1)")
+        scheduler.execute("select pg_advisory_lock(2)")
+        with killed_on_exit(cluster.start("switchover")) as process:
+            assert any("for advisory locks" in line for line in process.stderr)
+            pooled_server = cluster.one(PROXIES[1], 6432, "select host(inet_server_addr())")
+            assert pooled_server == cluster.addresses[primary]
+            assert job.execute("select pg_advisory_unlock(1)").fetchone() == (True,)
+            rest = process.stderr.read()
+            assert process.wait(60) == 0, rest
+    listed = rest.partition("these sessions may lose their advisory locks:")[2]
+    assert (", scheduler; idle)" in listed, ", job; " in listed) == (True, False), rest
+    assert cluster.leader() != primary
+    cluster.await_streaming(60)
+
+
 def test_the_primary_is_switched_over_for_a_reboot(cluster):
     primary = cluster.leader()
     with no_client_errors(cluster):

@@ -159,6 +159,38 @@ def test_other_transactions_are_named_and_idle_sessions_are_counted(traffic):
     assert "idle sessions that may be disconnected: 1" in traffic.said
 
 
+@pytest.mark.parametrize("stop", [stop_primary, stop_haproxy])
+def test_a_running_job_keeps_its_advisory_lock_and_the_next_one_is_only_listed(traffic, clock, stop):
+    pid = traffic.connect_idle(pooled=False, locks=("job 1",))
+    clock.after(8, lambda: setattr(traffic.clients[0], "locks", ("job 2",)))
+    stop(traffic)
+    assert 8 <= traffic.pauses["px-1"] <= 8.5
+    assert f"waiting for up to 30 s for advisory locks, such as that of db-1: pid {pid} " in traffic.output
+    assert f"may lose their advisory locks:\n  db-1: pid {pid} " in traffic.output
+    assert "idle sessions" not in traffic.output
+
+
+def test_an_advisory_lock_that_is_never_released_neither_refuses_nor_prolongs_the_pause(traffic, clock):
+    pid = traffic.connect_idle(pooled=False, locks=("leader",))
+    clock.after(25, lambda: traffic.begin(12))
+    assert stop_primary(traffic) == []
+    assert traffic.checkpoints == [30]
+    assert (traffic.pauses["px-1"], longest_wait(traffic)) == (37, 0)
+    assert f"may lose their advisory locks:\n  db-1: pid {pid} " in traffic.output
+
+
+@pytest.mark.parametrize(
+    "details",
+    [{"pooled": True}, {"pooled": False, "application": "kbpg backup"}, {"pooled": False, "node": "db-2"}],
+    ids=["pooled", "kbpg's own", "on a replica that stays"],
+)
+def test_advisory_locks_that_no_application_loses_are_ignored(traffic, clock, details):
+    traffic.connect_idle(locks=("lock",), **details)
+    stop_primary(traffic)
+    assert (clock.now, traffic.checkpoints) == (0, [])
+    assert "advisory" not in traffic.output
+
+
 def test_a_restore_is_never_refused_and_names_what_it_cuts(traffic):
     pids = [traffic.begin(age=600), traffic.begin(age=500, node="db-2", pooled=False)]
     with pause_for_restore(traffic.runtime(), "db-1", "a restore"):

@@ -38,6 +38,15 @@ def test_sessions_are_listed_with_the_age_of_their_transaction_but_no_statement(
         assert "card" not in str(rows)
 
 
+def test_sessions_are_listed_with_the_advisory_locks_that_they_hold(node):
+    with node.connect() as worker, node.connect() as finished:
+        worker.execute("select pg_advisory_lock(7), pg_advisory_lock_shared(0, 7)")
+        finished.execute("select pg_advisory_lock(8), pg_advisory_unlock(8), pg_advisory_xact_lock(9)")
+        rows = read_rows(node)
+        assert sorted(rows[worker.info.backend_pid].advisory_locks) == ["0/7/1", "0/7/2"]
+        assert rows[finished.info.backend_pid].advisory_locks == []
+
+
 def test_only_transactions_that_are_still_open_are_terminated(node):
     with node.connect() as first, node.connect() as second, node.connect() as reused, node.connect() as done:
         clients = (first, second, reused, done)
