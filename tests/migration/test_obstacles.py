@@ -1,5 +1,7 @@
 """What the check for obstacles names."""
 
+import psycopg
+import pytest
 from tests.migration.fixes import remove_obstacles
 from tests.migration.servers import LiveImport
 
@@ -29,6 +31,30 @@ def test_obstacles_to_an_upgrade(upgrade):
         "large-objects": ["1 large objects"],
         "forced-row-security": ["public.secret"],
     }
+
+
+def test_partitioned_tables_are_listed_and_a_partition_made_beforehand_takes_rows(upgrade):
+    assert "partitioned-tables" not in upgrade.check(blocking=False)
+    upgrade.old.sql(
+        """create table job (queue text primary key) partition by list (queue);
+        create table job_mail partition of job for values in ('mail') partition by hash (queue);
+        create table job_mail_0 partition of job_mail for values with (modulus 1, remainder 0)"""
+    )
+    assert upgrade.check(blocking=False)["partitioned-tables"] == ["public.job"]
+    assert "partitioned-tables" not in upgrade.check("in-place", blocking=False)
+
+    upgrade.prepare()
+
+    upgrade.old.sql("insert into job values ('mail')")
+    with pytest.raises(psycopg.errors.CheckViolation, match="no partition"):
+        upgrade.old.sql("insert into job values ('sms')")
+    for statement in (
+        "create table job_sms partition of job for values in ('sms')",
+        "alter table job detach partition job_mail",
+        "drop table job_mail",
+    ):
+        with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState):
+            upgrade.old.sql(statement)
 
 
 def test_obstacles_to_an_import(importing):

@@ -157,6 +157,8 @@ def test_a_live_upgrade_ends_with_a_working_postgresql_18(cluster, clients):
     cluster.edit(query_history={})
     cluster.apply()
     table = cluster.create_table(1)
+    notes = {each["id"]: each for each in cluster.json("upgrade", "check", "--to", "18")["obstacles"]}
+    assert notes["partitioned-tables"]["objects"] == ["public.events"]
     cluster.interrupt("upgrade.clone", *UPGRADE)
     assert_serves(cluster, clients, 18)
     assert len(cluster.json(*UPGRADE)["hosts"]["18"]) == 2

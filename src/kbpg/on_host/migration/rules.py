@@ -163,6 +163,15 @@ DATABASE_RULES = (
         ),
     ),
     Rule(
+        "partitioned-tables",
+        (LIVE,),
+        "creating, attaching, detaching or dropping a partition of these tables fails until you finish or undo the "
+        "upgrade, as does other DDL, also in a job queue or a scheduled job; a row without a partition is rejected",
+        "create the partitions and queues that you will need beforehand, or use {other}",
+        select_tables("relkind = 'p' and not relispartition"),
+        blocking=False,
+    ),
+    Rule(
         "no-truncate",
         REPLICATING,
         "TRUNCATE of these tables is rejected until the end, because a partitioned table references them",
