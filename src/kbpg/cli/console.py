@@ -74,8 +74,9 @@ def report_usage_error(error: Exception) -> int:
 
 
 def report_interrupt(options: Options) -> int:
-    options.run.ending = "interrupted"
-    print_stderr("interrupted; completed changes are kept, run the same command again to continue")
+    if not options.run.ending:  # otherwise the command has reported it
+        options.run.ending = "interrupted"
+        print_stderr("interrupted; completed changes are kept, run the same command again to continue")
     return EXIT_INTERRUPTED
 
 

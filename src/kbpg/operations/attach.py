@@ -34,20 +34,32 @@ PGPASSFILE=$file exec psql "$@"
 """  # noqa: S105
 
 
-def superuser_psql_command(context: Context, words: Sequence[str], *, terminal: str | None) -> list[str]:
+def superuser_psql_command(
+    context: Context, words: Sequence[str], *, terminal: str | None, application: str = "psql"
+) -> list[str]:
     """Return the command for psql as the superuser, over the node's socket.
 
     `words` are psql's own arguments. `terminal` is the value of TERM, or None without a terminal.
     """
-    settings = {
-        "PGUSER": context.credentials.superuser,
-        "PGDATABASE": context.inventory.cluster.database,
-        "PGPORT": str(context.inventory.ports.postgresql),
-    }
+    settings = {**_superuser_settings(context), "PGAPPNAME": application}
     # Only a superuser may set these, and PgBouncer rejects them
     if all(_keeps_login(*pair) for pair in zip_longest(words[::2], words[1::2], fillvalue="")):
         settings["PGOPTIONS"] = SUPERUSER_OPTIONS
     return [*_docker_exec_prefix(settings, terminal), "psql", *words]
+
+
+def superuser_command(context: Context, argv: Sequence[str]) -> list[str]:
+    """Return the command for a program that starts psql as the superuser."""
+    settings = {**_superuser_settings(context), "PGOPTIONS": SUPERUSER_OPTIONS}
+    return [*_docker_exec_prefix(settings, None), *argv]
+
+
+def _superuser_settings(context: Context) -> dict[str, str]:
+    return {
+        "PGUSER": context.credentials.superuser,
+        "PGDATABASE": context.inventory.cluster.database,
+        "PGPORT": str(context.inventory.ports.postgresql),
+    }
 
 
 def _keeps_login(option: str, value: str) -> bool:
@@ -57,7 +69,12 @@ def _keeps_login(option: str, value: str) -> bool:
 
 
 def pooled_psql_command(
-    context: Context, words: Sequence[str], *, terminal: str | None, password_file: str
+    context: Context,
+    words: Sequence[str],
+    *,
+    terminal: str | None,
+    password_file: str,
+    application: str = "psql",
 ) -> list[str]:
     """Return the command for psql as the application, through PgBouncer. See `write_password_file`."""
     proxies = context.inventory.proxies
@@ -67,6 +84,7 @@ def pooled_psql_command(
         "PGHOST": ",".join(str(proxy.address) for proxy in proxies),
         "PGPORT": str(context.inventory.ports.pgbouncer),
         "PGCONNECT_TIMEOUT": str(CONNECT_TIMEOUT),
+        "PGAPPNAME": application,
     }
     if context.inventory.tls.mode == "require":
         settings |= {"PGSSLMODE": "verify-full", "PGSSLROOTCERT": f"/etc/patroni/{TLS_DIRECTORY}/{CA_FILE}"}

@@ -12,7 +12,7 @@ import time
 import pytest
 from tests.lab.commands import assert_no_secrets, run, run_with_input
 from tests.lab.faults import psql, replica
-from tests.lab.harness import DB, KBPG, PROXIES, Lab, killed_on_exit
+from tests.lab.harness import DB, ENVIRONMENT, KBPG, PROXIES, Lab, killed_on_exit
 
 pytestmark = pytest.mark.keeps_cluster
 
@@ -82,6 +82,53 @@ def test_interactive_psql_forwards_ctrl_c_and_does_not_expose_the_password(clust
     person.sees("canceling statement due to user request")
     person.types("\\q\n")
     assert person.leaves() == 0
+
+
+def test_an_interrupt_cancels_the_statement_and_later_ones_do_not_run(cluster):
+    mistake = "update public.mistaken set n = 1 where pg_sleep(120) is not null"
+    later = "insert into public.mistaken values (2)"
+    commands = ("-c", mistake, "-c", later)
+    script = f"{mistake}; {later};\n{later};\n"
+    cancelled = "its current transaction was cancelled"
+
+    def ask(query):
+        return cluster.one(PROXIES[0], 5432, query, admin=True)
+
+    def is_running():
+        return ask(
+            "select count(*) from pg_stat_activity where state = 'active' and query ~ '^update public'"
+        )
+
+    with cluster.connect(PROXIES[0], 6432) as owner:
+        owner.execute("create table public.mistaken as select 0 as n")
+        for words, text, number in (
+            ((), script, signal.SIGINT),
+            (("--pooled",), script, signal.SIGINT),
+            (commands, "", signal.SIGTERM),
+        ):
+            argv = [*KBPG, "-i", str(cluster.inventory), "psql", *words]
+            pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE}
+            with killed_on_exit(subprocess.Popen(argv, env=ENVIRONMENT, text=True, **pipes)) as process:
+                process.stdin.write(text)
+                process.stdin.flush()
+                cluster.until(is_running, 20, "the statement runs")
+                process.send_signal(number)
+                errors = process.communicate(timeout=30)[1]
+            assert (process.returncode, cancelled in errors) == (128 + number, True), errors
+            assert not is_running()
+
+        person = Person(cluster, "psql", "--pooled", *commands)
+        cluster.until(is_running, 20, "the statement runs")
+        person.types("\x03")
+        person.sees(cancelled)
+        assert person.leaves() == 130
+        assert not is_running()
+        assert owner.execute("table public.mistaken").fetchall() == [(0,)]
+        owner.execute("drop table public.mistaken")
+    files = "docker exec patroni ls /run/postgresql"
+    cluster.until(
+        lambda: "kbpg-pass" not in str(cluster.everywhere(files, DB)), 20, "the password files are gone"
+    )
 
 
 def test_interactive_psql_follows_the_size_of_the_terminal(cluster):

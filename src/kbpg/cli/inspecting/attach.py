@@ -12,11 +12,13 @@ import typer
 
 from kbpg.cli.console import Console
 from kbpg.cli.declarations import declares
+from kbpg.cli.inspecting.psql_interrupt import PsqlInterrupt
 from kbpg.cli.inspecting.status import STATUS_CONNECT_DEADLINE
 from kbpg.cli.options import command_group
 from kbpg.cli.session import Session, read_context
 from kbpg.cli.session_setup import open_cli_session
 from kbpg.common.errors import Exit, Refused
+from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.needs import Access, Needs, Situation
@@ -28,8 +30,6 @@ from kbpg.services.patroni import NodeFact, primary_from_facts
 
 if TYPE_CHECKING:
     from kbpg.engine.transport.ssh import SshHost
-
-_READ_SIZE = 1 << 15
 
 PSQL_ON_HOST_NEEDS = Needs(Access.READ, runs_despite={Situation.UPGRADE}, secrets=frozenset())
 """The superuser needs no password on its own host."""
@@ -64,32 +64,34 @@ def _find_primary(session: Session) -> str:
         ) from None
 
 
-def _run_psql(session: Session, host: SshHost, words: Sequence[str], *, pooled: bool) -> int:
-    context = session.context
-    screen = Terminal() if sys.stdin.isatty() and sys.stdout.isatty() else None
+def _run_psql(
+    options: Options, context: Context, host: SshHost, words: Sequence[str], *, pooled: bool
+) -> int:
+    interrupt = PsqlInterrupt(options, context, host)
+    name = interrupt.application
+    # After Ctrl-C, psql itself would go on with the next command
+    has_several_commands = sum(word in ("--command", "-c") for word in words) > 1
+    is_terminal = sys.stdin.isatty() and sys.stdout.isatty()
+    screen = Terminal(forwards_ctrl_c=not has_several_commands) if is_terminal else None
     kind = screen.term_type if screen else None
     if pooled:
         file = client.write_password_file(context, host)
-        argv = client.pooled_psql_command(context, words, terminal=kind, password_file=file)
+        argv = client.pooled_psql_command(context, words, terminal=kind, password_file=file, application=name)
     else:
-        argv = client.superuser_psql_command(context, words, terminal=kind)
+        argv = client.superuser_psql_command(context, words, terminal=kind, application=name)
     # The arguments may contain a password, so the journal gets only the command name
     shown = ("psql", "--pooled") if pooled else ("psql",)
     if screen:
-        return run_in_terminal(host, argv, shown=shown, terminal=screen)
-    with run_attached(host, argv, shown=shown, stdin=_psql_stdin(words)) as running:
+        with interrupt.stopping_psql():
+            return run_in_terminal(host, argv, shown=shown, terminal=screen)
+    stdin = b"" if sys.stdin.isatty() and words else interrupt.read_input()
+    # In this order, psql is stopped before its input is closed
+    with run_attached(host, argv, shown=shown, stdin=stdin) as running, interrupt.stopping_psql():
         for stream, data in running.output:
             target = sys.stdout if stream == STDOUT else sys.stderr
             target.buffer.write(data)
             target.buffer.flush()
         return running.status
-
-
-def _psql_stdin(words: Sequence[str]) -> bytes | Iterator[bytes]:
-    """Return psql's standard input: empty if it is a terminal and psql has arguments."""
-    if sys.stdin.isatty() and words:
-        return b""
-    return iter(lambda: os.read(sys.stdin.fileno(), _READ_SIZE), b"")
 
 
 # --- Commands ---
@@ -141,5 +143,5 @@ def psql(
         ) as session,
     ):
         target = cast("SshHost", session.hosts[host or _find_primary(session)])
-        status = _run_psql(session, target, [*words, *(arguments or ())], pooled=pooled)
+        status = _run_psql(options, session.context, target, [*words, *(arguments or ())], pooled=pooled)
     raise typer.Exit(int(Exit.FAILED if status else Exit.OK))

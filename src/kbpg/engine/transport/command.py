@@ -630,8 +630,12 @@ _TERMINAL_POLL_INTERVAL = 0.5
 _TERMINAL_CHUNK = 1 << 15
 
 
+@dataclass
 class Terminal:
     """The user's terminal, on both standard input and standard output."""
+
+    forwards_ctrl_c: bool = True
+    """Otherwise that key raises `KeyboardInterrupt`."""
 
     @property
     def term_type(self) -> str:
@@ -645,7 +649,7 @@ class Terminal:
     def relay_to_channel(self, channel: Any, link: SshConnection) -> None:
         """Relay keystrokes to the channel and its output to the screen, until the channel or the connection closes.
 
-        Every key is passed to the remote program, including Ctrl-C. The terminal settings are always restored.
+        The terminal settings are always restored.
         """
         with self._raw_mode(), self._forward_window_resizes(channel):
             while not channel.closed:
@@ -670,6 +674,8 @@ class Terminal:
         if not data:
             channel.shutdown_write()
             return
+        if b"\x03" in data and not self.forwards_ctrl_c:
+            raise KeyboardInterrupt
         with contextlib.suppress(OSError):  # the program has just exited
             channel.sendall(data)
 
