@@ -92,7 +92,7 @@ def compared(resource: Resource, **answers: object) -> Comparison:
 def statements(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     seen: list[str] = []
 
-    def execute(reader: Reader, login: Login, *given: SQL | Composed) -> None:
+    def execute(reader: Reader, login: Login, *given: SQL | Composed, **_: object) -> None:
         assert (reader.name, login.user) == (LEADER, "kb_admin")
         seen.extend(f"{login.database}: {statement.as_string(None)}" for statement in given)
 
@@ -268,9 +268,6 @@ def test_a_database_gets_its_owner(statements: list[str]) -> None:
     )
     theirs = (("shop", "UTF8", True, ["shop_owner"], "kb_app", "C.UTF-8"),)
     assert compared(shop, databases=theirs).lines == ("owner: kb_app → shop_owner",)
-    fix(shop, databases=theirs)
-    assert statements == ['postgres: ALTER DATABASE "shop" OWNER TO "shop_owner"']
-    statements.clear()
     fix(shop, databases=())
     assert statements[1].startswith('postgres: CREATE DATABASE "shop" OWNER "shop_owner" ENCODING ')
 

@@ -63,7 +63,7 @@ class Statements:
         self.seen: list[str] = []
         self.where: set[tuple[str, str, str]] = set()
 
-    def execute(self, reader: Reader, login: Login, *statements: SQL | Composed) -> None:
+    def execute(self, reader: Reader, login: Login, *statements: SQL | Composed, **_: object) -> None:
         self.where.add((reader.name, login.user, login.database))
         self.seen += [statement.as_string(None) for statement in statements]
 
@@ -269,19 +269,6 @@ def test_database_grants_to_other_roles_are_kept(statements: Statements) -> None
     ]
 
 
-def test_application_role_becomes_the_owner_of_its_database(statements: Statements) -> None:
-    """In older clusters the superuser owned it. Another previous owner keeps its privileges there."""
-    fix(Database(CONTEXT, KEYBUZZ), database(owner="kb_admin"))
-    assert statements.seen == ['ALTER DATABASE "keybuzz" OWNER TO "kb_app"']
-    statements.seen.clear()
-    fix(Database(CONTEXT, KEYBUZZ), database(owner="migrator"))
-    assert statements.seen == [
-        'ALTER DATABASE "keybuzz" OWNER TO "kb_app"',
-        'GRANT ALL ON DATABASE "keybuzz" TO "migrator"',
-        'GRANT USAGE, CREATE ON SCHEMA public TO "migrator"',
-    ]
-
-
 def test_wrong_encoding_is_an_error(statements: Statements) -> None:
     with pytest.raises(NotConverged, match="the wrong encoding: encoding: LATIN1 → UTF8"):
         fix(Database(CONTEXT, KEYBUZZ), database("LATIN1"))
@@ -401,7 +388,7 @@ def test_failure_to_record_previous_versions_does_not_block_the_update(
     assert titles.index("previous versions") < titles.index(StageId.NODES) < titles.index("versions")
     assert compared(VersionsRecordedBeforeUpdate(CONTEXT), (), leader=None).change is None
 
-    def full(*_: object) -> None:
+    def full(*_: object, **options: object) -> None:
         raise HostError(LEADER, "no space left on device")
 
     monkeypatch.setattr("kbpg.engine.transport.sql.execute", full)

@@ -2,7 +2,7 @@
 
 import os
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -247,9 +247,13 @@ def fetch_rows(connection: Connection, query: str) -> list[tuple[Any, ...]]:
 
 
 def execute(
-    reader: Reader, login: Login, *statements: SQL | Composed, seconds: float = SESSION_DEADLINE
+    reader: Reader,
+    login: Login,
+    *statements: SQL | Composed,
+    seconds: float = SESSION_DEADLINE,
+    run: Callable[[Connection, SQL | Composed], object] = lambda connection, each: connection.execute(each),
 ) -> None:
-    """Run modifying statements, each in its own transaction, and record them in the journal.
+    """Run modifying statements with `run`, each in its own transaction, and record them in the journal.
 
     `login` is a superuser's and bypasses PgBouncer. The statements are kept out of the server log, because any of
     them may set a password verifier. Raises `HostError` with the server's message, which names the object and
@@ -261,7 +265,7 @@ def execute(
                 with journaled_change(
                     reader, ("SQL", login.database, _redact_statement(statement, connection))
                 ):
-                    connection.execute(statement)
+                    run(connection, statement)
     except (OSError, psycopg.Error) as error:
         raise HostError(reader.name, f"SQL statement failed: {short_error_message(error)}") from error
 

@@ -2,6 +2,7 @@
 
 import copy
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Self
 
@@ -13,14 +14,15 @@ from kbpg.credentials import scram
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Condition, Fact, Facts, NotKnown
 from kbpg.engine.model import ABSENT, Change, Resource, Runtime, State, Want
-from kbpg.engine.transport import sql
 from kbpg.engine.transport.sql import Login
 from kbpg.inventory.extensions import extension_catalog
 from kbpg.inventory.model import OwnDatabase
 from kbpg.inventory.types import METRICS_ROLE, POOLER_ROLE, STREAM_ROLE
 from kbpg.services.layout import REPLICATION_USER, REWIND_USER
+from kbpg.services.lock_waits import execute_ddl
 from kbpg.services.patroni import NodeFact, NodeStatus, primary_from_facts
 from kbpg.services.sql_facts import RolesFact, RowsFact
+from kbpg.steps.resources.database_owner import FormerObjects, OwnerChange, owner_change_fact
 from kbpg.steps.resources.locales import is_same_locale, locale_clause
 
 # Cluster-wide objects are queried on every db host, and the primary's answer is used; changes go to the primary.
@@ -95,7 +97,7 @@ class PrimaryResource(Resource):
             )
         if not self._waits_for_replicas:
             statements = (SQL("SET synchronous_commit = local"), *statements)
-        sql.execute(runtime.hosts[self.find_primary(runtime.facts)], login or self._login, *statements)
+        execute_ddl(runtime, self.find_primary(runtime.facts), login or self._login, statements)
 
 
 class Role(PrimaryResource):
@@ -209,8 +211,6 @@ class Database(PrimaryResource):
                 f"database {self._name} has the wrong encoding: {'; '.join(change.diff_lines())}",
                 hint="the encoding cannot be changed in place: dump the database, recreate it and restore the dump",
             )
-        elif "owner" in change.changed_keys():
-            self._change_owner(runtime, str(change.found("owner")))
         if change.have is ABSENT or not change.affects_only("owner"):
             self.execute(
                 runtime,
@@ -218,21 +218,46 @@ class Database(PrimaryResource):
                 SQL("REVOKE CONNECT, TEMPORARY ON DATABASE {} FROM PUBLIC").format(name),
                 SQL("GRANT CONNECT, TEMPORARY ON DATABASE {} TO {}").format(name, owner),
             )
+        if change.have is not ABSENT and "owner" in change.changed_keys():
+            self._change_owner(runtime)
 
-    def _change_owner(self, runtime: Runtime, former: str) -> None:
-        """Transfer the database to its owner.
+    def _read_owner_change(self, runtime: Runtime) -> OwnerChange:
+        [row] = self.query_primary(runtime, owner_change_fact(self._context, self._name, self._owner))
+        return OwnerChange(*row)
 
-        The application database used to belong to the superuser, or to a role that someone set by hand. Such a role
-        keeps the privileges to create schemas, and tables in public.
-        """
-        name = Identifier(self._name)
-        self.execute(runtime, SQL("ALTER DATABASE {} OWNER TO {}").format(name, Identifier(self._owner)))
-        cluster = self._context.inventory.cluster
-        if self._name != cluster.database or former == cluster.superuser:
-            return
-        self.execute(runtime, SQL("GRANT ALL ON DATABASE {} TO {}").format(name, Identifier(former)))
-        create = SQL("GRANT USAGE, CREATE ON SCHEMA public TO {}").format(Identifier(former))
-        self.execute(runtime, create, login=self._context.superuser_login(self._name))
+    def _pending_owner_change(self, runtime: Runtime) -> OwnerChange | None:
+        """Return None also if that cannot be read yet."""
+        with suppress(NotKnown):
+            have = self.have(runtime.facts)
+            if have is not ABSENT and have["owner"] != self._owner:
+                return self._read_owner_change(runtime)
+        return None
+
+    def plan_warnings(self, runtime: Runtime) -> list[str]:
+        pending = self._pending_owner_change(runtime)
+        return pending.describe(self._context.inventory) if pending else []
+
+    def obstacles(self, runtime: Runtime) -> list[str]:
+        pending = self._pending_owner_change(runtime)
+        return self._owner_refusal(pending) if pending else []
+
+    def _owner_refusal(self, change: OwnerChange) -> list[str]:
+        """Restored data may be older than a change of owner, and nobody is using it yet."""
+        inventory = self._context.inventory
+        is_refused = change.former_objects(inventory) is FormerObjects.UNUSABLE and not self._future_primary
+        return change.describe(inventory) if is_refused else []
+
+    def _change_owner(self, runtime: Runtime) -> None:
+        """Use one transaction: once the database has its new owner, a later run cannot find the former one."""
+        inventory = self._context.inventory
+        change = self._read_owner_change(runtime)
+        if refusal := self._owner_refusal(change):
+            raise Refused(f"cannot change the owner of database {self._name}", detail=refusal)
+        if change.former_objects(inventory) is FormerObjects.STAY:
+            statement = change.database_only_statement(inventory)
+        else:
+            statement = change.transfer_statement()
+        self.execute(runtime, statement, login=self._context.superuser_login(self._name))
 
 
 def schemas_fact(context: Context, database: str) -> RowsFact:

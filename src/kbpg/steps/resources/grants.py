@@ -322,13 +322,7 @@ class SchemaGrant(PrimaryResource):
         )
         for kind in ("tables", "sequences"):
             word = SQL(kind.upper())
-            kept = passed.retained_privileges(kind)
-            held = passed.without_retained(kind, self._count_objects_by_privilege(rows, kind, self._role))
-            target = SQL("ON ALL {} IN SCHEMA {}").format(word, schema)
-            statements += _grant_and_revoke_statements(
-                self._desired[kind], held, target, role, partly=True, cascade=cascade
-            )
-            statements += self._per_object_revoke_statements(runtime, kind, kept)
+            # Default privileges come first, or a table that is created in between would get neither
             for creator in self._creators:
                 before = SQL("ALTER DEFAULT PRIVILEGES FOR ROLE {} IN SCHEMA {} ").format(
                     Identifier(creator), schema
@@ -338,6 +332,13 @@ class SchemaGrant(PrimaryResource):
                     self._desired[kind], found, SQL("ON {}").format(word), role
                 )
                 statements += [before + each for each in changes]
+            kept = passed.retained_privileges(kind)
+            held = passed.without_retained(kind, self._count_objects_by_privilege(rows, kind, self._role))
+            target = SQL("ON ALL {} IN SCHEMA {}").format(word, schema)
+            statements += _grant_and_revoke_statements(
+                self._desired[kind], held, target, role, partly=True, cascade=cascade
+            )
+            statements += self._per_object_revoke_statements(runtime, kind, kept)
         self.execute(
             runtime, *statements, *_revoke_as_grantor_statements(given, self._role, self._desired, passed)
         )
