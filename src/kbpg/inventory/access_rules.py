@@ -61,6 +61,18 @@ def default_database(inventory: Inventory, name: str) -> str:
     return allowed[0] if allowed and own not in allowed else own
 
 
+def database_of_role(inventory: Inventory, name: str) -> str:
+    """Return a database that the role or one of its groups owns, or else has a grant on, and that it may use."""
+    groups = groups_of(inventory, name)
+    candidates: list[str] = []
+    for holders in ({name}, groups):
+        candidates += [each.name for each in inventory.all_databases if inventory.owner_of(each) in holders]
+        grants = (grant for role in inventory.roles if role.name in holders for grant in role.grants)
+        candidates += [grant.on.partition(".")[0] for grant in grants if grant.access != "none"]
+    allowed = access_of(inventory, name).databases or candidates
+    return next((each for each in candidates if each in allowed), default_database(inventory, name))
+
+
 def application_needs_pooler(inventory: Inventory) -> bool:
     return not access_of(inventory, inventory.cluster.app_user).allows_unpooled
 

@@ -211,6 +211,7 @@ class OwnRole(Section):
     settings: Settings = Field(
         {},
         description="PostgreSQL settings for the role's sessions, such as {hnsw.ef_search: 100, work_mem: 64MB}. "
+        "With {role: NAME}, they act as NAME and also get its settings. "
         "null resets a setting; removing it here leaves it set",
     )
     member_of: Annotated[tuple[Group, ...], Field(strict=False), EmptyList] = Field(
@@ -234,6 +235,12 @@ class OwnRole(Section):
     access: RoleAccess = Field(
         RoleAccess(), description="the role's databases, client networks and method (docs/access.md)"
     )
+
+    @property
+    def acts_as(self) -> str | None:
+        """The role that its sessions run as, and that owns what they create."""
+        name = self.settings.get("role")
+        return None if name is None else str(name)
 
 
 # --- Failover presets ---

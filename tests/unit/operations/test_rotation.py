@@ -1,17 +1,22 @@
 """Password rotation on an in-memory cluster: the order, the effect on clients, and a kill at every step."""
 
+import re
+import shlex
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from psycopg.conninfo import conninfo_to_dict
 from tests.fakes.client_traffic import session_row
 from tests.fakes.failpoints import every_phase, killed_at
-from tests.fakes.rotation_scenario import Killed, Scenario, build, secrets_in
+from tests.fakes.rotation_scenario import INVENTORY, Killed, Scenario, build, secrets_in
 from tests.fakes.small_cluster import DATABASES, PROXIES, context
 from tests.fakes.steps import ALL_STEPS
 
+from kbpg.__main__ import run_command_line
 from kbpg.cli.session import read_context
 from kbpg.common.errors import CredentialsError, NotConverged, Refused
+from kbpg.common.secret import Secret
 from kbpg.credentials import rotation, scram
 from kbpg.credentials.file import ParsedCredentialsFile, complete_credentials, load
 from kbpg.credentials.model import ExtraSecrets
@@ -176,6 +181,19 @@ def test_a_pool_can_grow_whenever_its_clients_are_not_paused(scenario, monkeypat
     monkeypatch.setattr(Scenario, "act", grow_pools)
     assert rotate(scenario, "app") == 0
     assert stuck == []
+
+
+def test_the_printed_command_shows_the_new_password_and_the_roles_database(tmp_path, monkeypatch, capsys):
+    owned = f"{INVENTORY}databases: [{{name: reports, owner: reporting}}]\n"
+    monkeypatch.setattr("tests.fakes.rotation_scenario.INVENTORY", owned)
+    scenario = build(tmp_path, monkeypatch)
+    assert rotate(scenario, "role", "reporting") == 0
+    [command] = re.findall(r"kbpg (.*uri .*)", "".join(capsys.readouterr()))
+
+    assert run_command_line(shlex.split(command)) == 0
+    uri = conninfo_to_dict(capsys.readouterr().out.strip())
+    assert (uri["user"], uri["dbname"]) == ("reporting", "reports")
+    assert scram.verifier_matches(scenario.roles["reporting"], Secret(uri["password"]))
 
 
 def test_no_pause_for_a_role_without_clients_and_no_failure_for_a_long_transaction(scenario, monkeypatch):

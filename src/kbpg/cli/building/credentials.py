@@ -38,6 +38,7 @@ from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.needs import NO_SESSION, READ_LOST_FILES, Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
 from kbpg.engine.preparation import ExplainUnreachable
+from kbpg.inventory.access_rules import database_of_role
 from kbpg.inventory.load import load
 from kbpg.inventory.topology import SiteRole
 from kbpg.operations import credential_recovery, password_rotation, rotation_series
@@ -431,7 +432,9 @@ def _format_rotation_result(own: Target, series: RotationSeries, lost_hosts: Seq
     advice = "commit and push it" if series.current_file.is_encrypted else "keep a copy of it"
     lines.append(Line(f"{series.current_file.path} has the new passwords; {advice}"))
     users = {APP_PASSWORD: ("applications", list[str]())}
-    users |= {role_password_name(r): (f"role {r}", ["--role", r]) for r in own.inventory.login_roles}
+    for role in own.inventory.login_roles:
+        database = database_of_role(own.inventory, role)
+        users[role_password_name(role)] = (f"role {role}", ["--role", role, "--database", database])
     for who, option in (user for name, user in users.items() if name in series.rotated):
         lines.append(Line(f"{who} must use the new password from now on; to print it:", Style.WARNING))
         lines.append(Line(f"  {own.command('uri', *option, '--show-password')}"))

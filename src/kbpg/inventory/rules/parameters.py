@@ -9,14 +9,13 @@ from kbpg.inventory.rules.roles import APPLICATION_TIMEOUTS
 from kbpg.inventory.services import MANAGED_PARAMETERS
 from kbpg.inventory.types import normalize_parameter_units
 
-FORBIDDEN_SESSION_SETTINGS = dict.fromkeys(
-    ("role", "session_authorization"), "sessions must run as the role that logged in"
-)
+FORBIDDEN_SESSION_SETTINGS = {"session_authorization": "sessions must run as the role that logged in"}
 FORBIDDEN_SESSION_SETTINGS |= {
     name: why for name, why in MANAGED_PARAMETERS.items() if name != "default_transaction_read_only"
 }
 """Settings that cannot be set on any role or database, and why."""
 FORBIDDEN_SHARED_SETTINGS = {
+    "role": "only an additional role can act as another",
     "default_transaction_read_only": "kbpg and the application need to write",
     "idle_session_timeout": "it would terminate PgBouncer's idle server connections",
 }

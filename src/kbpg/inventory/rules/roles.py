@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 
+from kbpg.inventory.access_rules import access_of, groups_of
 from kbpg.inventory.document import Loc, format_value
 from kbpg.inventory.model import PLACEHOLDER_NAME_PREFIX, Inventory
 from kbpg.inventory.rules.registry import Violation, find_duplicates, rule
@@ -125,6 +126,19 @@ def _transitive_memberships(start: str, above: dict[str, set[str]]) -> set[str]:
         found |= more
         todo += more
     return found
+
+
+@rule("roles")
+def check_role_setting(inventory: Inventory) -> Iterator[Violation]:
+    """A role with the setting `role` must be a member of that role, and have an access rule if that one has."""
+    for index, role in enumerate(inventory.roles):
+        if role.acts_as is None:
+            continue
+        place: Loc = ("roles", index, "settings", "role")
+        if role.acts_as not in groups_of(inventory, role.name):
+            yield place, f"{role.name} is not a member of {format_value(role.acts_as)}: add it to member_of"
+        elif access_of(inventory, role.acts_as).is_restricted and not role.access.is_restricted:
+            yield place, f"the access rule of {role.acts_as} does not apply to {role.name}: give it one too"
 
 
 @rule("roles", "databases")

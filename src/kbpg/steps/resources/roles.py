@@ -217,7 +217,10 @@ NOT_SET = "not set"
 
 
 def role_settings(context: Context, role: str) -> dict[str, Setting]:
-    """Return a role's settings from the inventory, including the timeouts, which have their own keys."""
+    """Return a role's settings from the inventory, including the timeouts, which have their own keys.
+
+    They include those of the role that it acts as, because PostgreSQL applies only the login role's.
+    """
     inventory = context.inventory
     found: dict[str, Setting] = {}
     if role == inventory.cluster.app_user:
@@ -226,6 +229,7 @@ def role_settings(context: Context, role: str) -> dict[str, Setting]:
     for each in inventory.roles:
         if each.name == role:
             found |= {
+                **(role_settings(context, each.acts_as) if each.acts_as else {}),
                 **_timeout_settings(each.idle_in_transaction_timeout, each.statement_timeout),
                 **each.settings,
             }
