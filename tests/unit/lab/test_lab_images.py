@@ -90,6 +90,11 @@ def test_what_cannot_be_pulled_gets_a_stand_in_that_the_inventory_names(daemon, 
     }
 
 
+def test_an_image_without_a_stand_in_is_an_error_if_the_pull_fails(daemon):
+    with pytest.raises(images.DockerError, match="pg17-trixie, and there is no stand-in"):
+        ensure_base_images(print, major=17, pgvector="0.8.7")
+
+
 def test_the_stand_ins_of_an_earlier_release_are_renamed_and_not_rebuilt(daemon):
     others = {"python:3.13": None, "kbpg-lab-host:latest": CURRENT}
     daemon.labels = dict.fromkeys(PUBLIC, CURRENT) | others

@@ -1,15 +1,15 @@
 """`lab up` and an inventory that already exists."""
 
 from ipaddress import IPv4Network
-from unittest.mock import Mock
+from unittest.mock import ANY, Mock
 
 import pytest
 
+from kbpg.__main__ import run_command_line
 from kbpg.common.errors import UsageError
 from kbpg.drills.lab import lab
 from kbpg.drills.lab.images import BuildSettings
 from kbpg.drills.lab.profiles import STABLE, TESTING
-from kbpg.drills.lab.standin import stand_in_name
 from kbpg.inventory.consensus import NewConsensus
 from kbpg.inventory.load import load
 
@@ -31,7 +31,6 @@ def edited(tmp_path, monkeypatch):
     }
     for name, result in results.items():
         monkeypatch.setattr(lab, name, Mock(return_value=result))
-    monkeypatch.setattr(lab, "local_name", lambda public: public)
     path = lab.up(tmp_path)
     path.write_text(path.read_text().replace("consensus: etcd", "consensus: raft"))
     return path
@@ -44,24 +43,25 @@ def test_running_lab_keeps_its_inventory(edited, more):
     assert lab.up(edited.parent).read_text() == text
 
 
-def test_another_major_version_changes_only_that_key(edited):
-    inventory = load(lab.up(edited.parent, major=17))
-    assert (inventory.versions.postgresql, inventory.consensus) == (17, "raft")
+def test_a_newer_major_version_only_provides_the_image_for_an_upgrade(edited, capsys):
+    text = edited.read_text().replace("pgvector: 0.8.7", "pgvector: 0.8.6")
+    edited.write_text(text)
+    assert run_command_line(["lab", "up", "--dir", str(edited.parent), "--postgresql", "18"]) == 0
+    assert edited.read_text() == text
+    lab.ensure_base_images.assert_called_with(ANY, 18, "0.8.6")
+    assert capsys.readouterr().err.endswith(
+        f"keeps PostgreSQL 16, and now has the image for 18; try: kbpg -i {edited} upgrade check --to 18\n"
+    )
 
 
-def test_inventory_has_the_pgvector_version_of_the_base_image(edited):
+def test_a_new_lab_has_the_requested_version_and_refuses_an_older_one(edited):
     lab.ensure_base_images.return_value = "0.8.6"
-    assert load(lab.up(edited.parent, major=17)).versions.pgvector == "0.8.6"
-    lab.find_network_of_lab.return_value = None
-    assert load(lab.up(edited.parent, major=16)).versions.pgvector == "0.8.6"
-
-
-def test_the_base_image_follows_another_major_version(edited, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(lab, "local_name", stand_in_name)
-        image = load(lab.up(edited.parent, major=17)).images.pgvector
-    assert image == "kbpg-stand-in.invalid/pgvector/pgvector:0.8.7-pg17-trixie"
-    assert load(lab.up(edited.parent, major=18)).images.pgvector == "pgvector/pgvector:0.8.7-pg18-trixie"
+    running, lab.find_network_of_lab.return_value = lab.find_network_of_lab.return_value, None
+    versions = load(lab.up(edited.parent, major=17)).versions
+    assert (versions.postgresql, versions.pgvector) == (17, "0.8.6")
+    lab.find_network_of_lab.return_value = running
+    with pytest.raises(UsageError, match="already has PostgreSQL 17"):
+        lab.up(edited.parent, major=16)
 
 
 def test_only_a_new_lab_renames_the_stand_ins_of_an_earlier_release(edited):

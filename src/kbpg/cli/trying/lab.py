@@ -36,7 +36,12 @@ def up(
         str | None, typer.Option(help="Private /24 for a new lab; by default a free one.", metavar="CIDR")
     ] = None,
     postgresql: Annotated[
-        int | None, typer.Option(help="PostgreSQL version: 16 (the default), 17, 18 or 19.", metavar="MAJOR")
+        int | None,
+        typer.Option(
+            help="PostgreSQL version: 16 (the default), 17, 18 or 19. "
+            "A running lab only gets the image, for an upgrade.",
+            metavar="MAJOR",
+        ),
     ] = None,
     consensus: Annotated[
         NewConsensus | None,
@@ -69,7 +74,14 @@ def up(
         profile=chosen,
         report=_print_progress,
     )
-    _print_progress(f"the lab is up; try: kbpg -i {inventory} apply-all")
+    kept = lab.major_version_of(directory)
+    if postgresql and postgresql != kept:
+        _print_progress(
+            f"the lab keeps PostgreSQL {kept}, and now has the image for {postgresql}; "
+            f"try: kbpg -i {inventory} upgrade check --to {postgresql}"
+        )
+    else:
+        _print_progress(f"the lab is up; try: kbpg -i {inventory} apply-all")
 
 
 @app.command()

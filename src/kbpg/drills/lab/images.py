@@ -233,6 +233,11 @@ def ensure_base_images(report: Report, major: int = DEFAULT_MAJOR, pgvector: str
             continue
         can_pull = can_pull and _try_pull_image(public, report)
         if not can_pull:
+            if public not in STAND_IN_BUILDERS:
+                raise DockerError(
+                    f"could not pull {public}, and there is no stand-in for it",
+                    hint="load it from a machine that can reach a registry, or choose another version of PostgreSQL",
+                )
             report(f"building a stand-in for {public} from packages")
             STAND_IN_BUILDERS[public](stand_in_name(public))
     _rebuild_outdated_stand_in(report, tag)

@@ -46,13 +46,14 @@ from kbpg.drills.lab.images import (
     rename_old_stand_ins,
 )
 from kbpg.drills.lab.profiles import PROFILES, STABLE, Profile, ensure_host_image
-from kbpg.drills.lab.standin import lab_templates_directory, local_name
+from kbpg.drills.lab.standin import lab_templates_directory
 from kbpg.drills.lab.standin_postgresql import CURRENT_PGVECTOR, MAJORS, pgvector_tag
 from kbpg.engine.transport.host import quote_ssh_option_path
 from kbpg.inventory.consensus import NewConsensus
 from kbpg.inventory.document import DocumentError, parse_yaml
-from kbpg.inventory.edit import prepare_edit, remove_key, set_string_value, set_value
+from kbpg.inventory.edit import prepare_edit, set_value
 from kbpg.inventory.hosts import LAB_KEY_COMMENT
+from kbpg.inventory.load import load
 from kbpg.services.templates import yaml
 
 # --- Files in the lab directory ---
@@ -148,7 +149,6 @@ def ssh_arguments(directory: Path, address: str, command: Iterable[str]) -> list
 
 
 _MAJOR_KEY = ("versions", "postgresql")
-_PGVECTOR_IMAGE_KEY = ("build", "images", "pgvector")
 READY_SECONDS = 60.0
 # Prints the host key, and succeeds only once the Docker daemon and sshd are running.
 READY_CHECK_SCRIPT = (
@@ -194,11 +194,11 @@ def up(
 
     Running hosts are kept, stopped ones started and missing ones created. Each name in `extra` adds a plain host
     that is not in the inventory. `subnet` is a free private /24 and applies only to a new lab. `major` is
-    PostgreSQL's version; it, `consensus` and `profile` default to those of the existing lab. Raises DockerError if
-    there is no daemon or a host does not start, Refused if another lab is running, and UsageError if the subnet, the
-    version or the profile is not available.
+    PostgreSQL's version; an existing lab keeps its own, and only gets the base image for an upgrade. `consensus` and
+    `profile` default to those of the existing lab. Raises DockerError if there is no daemon or a host does not start,
+    Refused if another lab is running, and UsageError if the subnet, the version or the profile is not available.
     """
-    major = major or _major_version_of_existing_lab(directory)
+    major = major or major_version_of(directory)
     if major not in MAJORS:
         raise UsageError(f"expected PostgreSQL {', '.join(map(str, MAJORS))}, got {major}")
     require_daemon()
@@ -212,7 +212,10 @@ def up(
     keeps_inventory = network is not None and (directory / INVENTORY).exists()
     if not keeps_inventory:  # another base image in an existing inventory would replace its containers
         rename_old_stand_ins(report)
-    pgvector = ensure_base_images(report, major)
+    if keeps_inventory and major != major_version_of(directory):
+        pgvector = _ensure_image_for_upgrade(directory, major, report)
+    else:
+        pgvector = ensure_base_images(report, major)
     ensure_host_image(profile, report)
     directory.mkdir(parents=True, exist_ok=True)
     public_key = ensure_ssh_key(directory)
@@ -231,8 +234,6 @@ def up(
         text = render_inventory(placed, settings.result(), major, store, profile, pgvector)
         write_file_atomically(directory / INVENTORY, text, mode=0o644)
         return directory / INVENTORY
-    if major != _major_version_of_existing_lab(directory):
-        prepare_edit(directory / INVENTORY, lambda text: _with_versions(text, major, pgvector)).write()
     if consensus:
         prepare_edit(
             directory / INVENTORY, lambda text: set_value(text, ("consensus",), consensus.value)
@@ -240,13 +241,14 @@ def up(
     return directory / INVENTORY
 
 
-def _with_versions(text: str, major: int, pgvector: str) -> str:
-    text = set_value(text, _MAJOR_KEY, str(major))
-    text = set_value(text, ("versions", "pgvector"), pgvector)
-    public = pgvector_tag(major, pgvector)
-    if local_name(public) == public:
-        return remove_key(text, _PGVECTOR_IMAGE_KEY)
-    return set_string_value(text, _PGVECTOR_IMAGE_KEY, local_name(public))
+def _ensure_image_for_upgrade(directory: Path, major: int, report: Report) -> str:
+    """Return the lab's version of pgvector, which an upgrade keeps."""
+    versions = load(directory / INVENTORY).versions
+    if major < versions.postgresql:
+        raise UsageError(
+            f"the lab already has PostgreSQL {versions.postgresql}", hint=f"kbpg lab down --dir {directory}"
+        )
+    return ensure_base_images(report, major, versions.pgvector)
 
 
 def _choose_profile(directory: Path, desired: Profile | None) -> Profile:
@@ -259,7 +261,7 @@ def _choose_profile(directory: Path, desired: Profile | None) -> Profile:
     return existing or desired or STABLE
 
 
-def _major_version_of_existing_lab(directory: Path) -> int:
+def major_version_of(directory: Path) -> int:
     with suppress(OSError, ValueError, DocumentError):
         if found := parse_yaml((directory / INVENTORY).read_bytes())[0].find(_MAJOR_KEY)[1]:
             return int(str(found.value))
