@@ -2,18 +2,23 @@
 
 import json
 import re
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.fakes.small_cluster import knowing
 from tests.fakes.steps import use_steps
 from tests.unit.cli.conftest import Scenario, Thing
 
 from kbpg.__main__ import run_command_line
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Stage, Step
+from kbpg.inventory.load import load
 from kbpg.services.connection_strings import FORMATS
+from kbpg.services.postgres import max_connections
 from kbpg.steps import all_steps
+from kbpg.steps.resources import connection_budget
 from kbpg.steps.s00_credentials import CredentialsFile
 
 INVENTORY, CREDENTIALS = Path("inventory.yaml"), Path("credentials/postgres.env")
@@ -124,6 +129,50 @@ def test_pending_restart_is_not_applied_as_a_side_effect(
     assert "other pending changes would disconnect clients: container:pgbouncer\n" in err
     assert err.endswith("hint: apply them first, at a suitable time: kbpg apply-all\n")
     assert cluster.states == before
+
+
+@pytest.mark.external
+def test_a_lower_limit_of_direct_connections_is_reported_with_how_to_keep_it(
+    cluster: Scenario, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    file = tmp_path / "direct.limit"
+    monkeypatch.setattr(connection_budget, "_limit_path", lambda context: str(file))
+    monkeypatch.setattr(connection_budget, "configured_max_connections", lambda context, facts: built_with)
+    built_with = max_connections(load(INVENTORY))
+
+    def stages(context: Any) -> list[Stage]:
+        limit = connection_budget.DirectLimit(context)
+        content = limit.desired_content(knowing({}, "proxy-1"))
+        cluster.broken["proxy-1", "limit"] = partial(write, content)
+        return [
+            Stage(
+                "limit",
+                (Placed("proxy-1", Thing(cluster, "proxy-1", "limit", {"is": content}, Impact.NONE)),),
+            )
+        ]
+
+    def write(content: bytes, runtime: Any, change: Any) -> None:
+        file.write_bytes(content)
+        cluster.states["proxy-1", "limit"] = change.want
+
+    def run(*words: str) -> str:
+        capsys.readouterr()
+        assert run_command_line([*words, "--yes"]) == 0
+        return " ".join(capsys.readouterr().err.split())
+
+    haproxy = Step(3, "haproxy", "", stages)
+    use_steps(monkeypatch, tuple(haproxy if s.number == 3 else s for s in all_steps(CAPABILITIES)))
+    run("apply-all")
+    assert "accepts 85 direct connections instead of 125" in run("app", "shop")
+    assert "direct connections" not in run("app", "shop")
+    printed = run("app", "blog")
+    assert "accepts 51 direct connections instead of 85" in printed
+
+    section, key, value, command = re.findall(r"set (\w+)\.(\w+) to (\d+) and run kbpg ([\w-]+)", printed)[0]
+    INVENTORY.write_text(f"{INVENTORY.read_text()}{section}: {{{key}: {value}}}\n")
+    run(command)
+    assert "direct connections" not in run("app", "wiki")
+    assert file.read_text().startswith("limit 85\n")
 
 
 @pytest.mark.external

@@ -22,7 +22,7 @@ from kbpg.cli.inspecting.uri import FastDetectionOption, FormatOption, require_f
 from kbpg.cli.options import command_group
 from kbpg.cli.session import read_context
 from kbpg.cli.session.unfinished import find_unfinished_on_controller
-from kbpg.cli.session_setup import open_session_with_spinner
+from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.cluster.records.keeper import OutdatedFiles
 from kbpg.common.errors import CredentialsError, Exit, KbpgError, Refused, UsageError
 from kbpg.common.secret import mask_json_strings
@@ -39,6 +39,7 @@ from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.services.connection_strings import FORMATS, Endpoint
 from kbpg.services.site_changes import SharedChange
+from kbpg.steps.resources.connection_budget import read_direct_limit
 
 app = command_group()
 
@@ -193,7 +194,10 @@ def _create_database_and_role(options: Options, console: Console, name: str) -> 
         console.show_spinner("checking for changes that need a restart")
         _require_no_restart(Run(context, hosts, controller).plan(steps), context)
         request = ApplyRequest(steps, skipped_steps=before, partial_name=part)
+        runtime = runtime_for_session(session, console)
+        limit_before = read_direct_limit(runtime)
         report = apply_steps(ApplyRun(options, console, session, request))
+        console.log(_format_lowered_limit(context, limit_before, read_direct_limit(runtime)))
         if report.has_failures:
             return _Result(context, report)
         console.show_spinner("checking for remaining changes")
@@ -235,6 +239,24 @@ def _format_state_after_failure(edit: Edit, name: str, context: Context) -> list
             Style.WARNING,
         ),
         Line(f"hint: fix the cause, then run {output.suggested_command(context, 'app', name)}", Style.HINT),
+    ]
+
+
+def _format_lowered_limit(context: Context, before: int | None, after: int | None) -> list[Line]:
+    if before is None or after is None or after >= before:
+        return []
+    return [
+        Line(
+            f"warning: each proxy now accepts {after} direct connections instead of {before}, because the new "
+            "database's pools need the others",
+            Style.WARNING,
+        ),
+        Line(
+            f"hint: to keep the limit, set haproxy.max_direct_connections to {before} and run "
+            f"{whole_system_command(context.inventory, 'apply-all')}; full pools may then run short, unless you "
+            "also raise postgresql.max_connections, which needs a restart",
+            Style.HINT,
+        ),
     ]
 
 

@@ -7,10 +7,11 @@ from ipaddress import IPv4Address
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown, ShellFact
-from kbpg.engine.model import Change, Impact
+from kbpg.engine.model import Change, Impact, Runtime
 from kbpg.engine.transport.host import Output
 from kbpg.inventory.types import LOOPBACK
 from kbpg.services import postgres
+from kbpg.services.files import FileFact, FileState
 from kbpg.services.layout import HAPROXY, OWNER, host_paths
 from kbpg.services.patroni import ConfigFact, parameters_of
 from kbpg.steps.resources.files import File
@@ -49,6 +50,24 @@ class Limit:
     budget: int
 
 
+def _limit_path(context: Context) -> str:
+    return f"{host_paths(context).haproxy_dir}/direct.limit"
+
+
+def _parse_limit(file: FileState | None) -> Limit | None:
+    numbers = re.fullmatch(r"limit (\d+)\nbudget (\d+)\n", (file and file.text) or "")
+    return Limit(*map(int, numbers.groups())) if numbers else None
+
+
+def read_direct_limit(runtime: Runtime) -> int | None:
+    """Return the lowest limit that a proxy has now; None if none is known to have one."""
+    proxies = runtime.context.proxy_names
+    fact = FileFact(_limit_path(runtime.context))
+    facts = runtime.refresh_facts(dict.fromkeys(proxies, (fact,)))
+    found = (_parse_limit(facts.get_or_none(fact, name)) for name in proxies)
+    return min((each.limit for each in found if each and each.limit), default=None)
+
+
 def choose_limit(budget: int, in_use: int, present: Limit | None, *, explicit: bool) -> Limit:
     """A limit that was raised does not follow the load: it stays until the budget changes, or is set and suffices."""
     suffices = not budget or in_use <= budget
@@ -78,7 +97,7 @@ class DirectLimit(File):
         self._clients = DirectClientsFact((ports.primary, ports.replicas), poolers)
         self._config = ConfigFact(ports.patroni)
         super().__init__(
-            f"{paths.haproxy_dir}/direct.limit",
+            _limit_path(context),
             lambda facts: "limit {0.limit}\nbudget {0.budget}\n".format(self._desired(facts)).encode(),
             owner=OWNER,
             mode=0o600,
@@ -92,9 +111,7 @@ class DirectLimit(File):
 
     def _desired(self, facts: Facts) -> Limit:
         inventory = self._context.inventory
-        file = facts.get_or_none(self._fact)
-        numbers = re.fullmatch(r"limit (\d+)\nbudget (\d+)\n", (file and file.text) or "")
-        present = Limit(*map(int, numbers.groups())) if numbers else None
+        present = _parse_limit(facts.get_or_none(self._fact))
         explicit = inventory.haproxy.max_direct_connections
         connections = configured_max_connections(self._context, facts)
         if present and explicit is None and connections is None:
