@@ -24,6 +24,8 @@ def session(servers):  # noqa: F811
 
 MAX, COLUMN = 2**31 - 1, [["public.t", "id"]]
 OWN = "create sequence t_id_seq"
+BIG = "create table t (id bigserial primary key, k int unique, unique (k, id))"
+REFERENCE = [["public.r", "t"]]
 
 
 @pytest.mark.parametrize(
@@ -45,6 +47,34 @@ OWN = "create sequence t_id_seq"
             (COLUMN, -MAX - 1),
         ),
         (f"{OWN} maxvalue 100 cycle", 99, None),
+        (f"{BIG}; create table r (t int references t)", 2 * 10**9, (REFERENCE, MAX)),
+        (f"{BIG}; create table r (t int references t)", 5 * 10**9, (REFERENCE, MAX)),
+        (f"{BIG}; create table r (t int references t)", 10**9, None),
+        (f"{BIG}; create table r (t bigint references t, k int references t (k))", MAX, None),
+        (f"{BIG}; create table r (t bigint, k int, foreign key (k, t) references t (k, id))", MAX, None),
+        (
+            f"{BIG}; create table r (t int, k int, foreign key (k, t) references t (k, id))",
+            MAX,
+            (REFERENCE, MAX),
+        ),
+        (f"{BIG}; alter table t add parent int references t", MAX, ([["public.t", "parent"]], MAX)),
+        (
+            f"{BIG}; create table m (id bigint primary key references t); create table r (t int references m);"
+            " alter table t add foreign key (id) references m",
+            MAX,
+            (REFERENCE, MAX),
+        ),
+        (
+            f"{BIG}; create table r (t int references t) partition by list (t);"
+            " create table p partition of r default",
+            MAX,
+            (REFERENCE, MAX),
+        ),
+        (
+            "create table t (id serial primary key); create table r (t smallint references t)",
+            30000,
+            (REFERENCE, 32767),
+        ),
         (
             "create table t (id serial, k int) partition by list (k); create table p partition of t default",
             MAX,

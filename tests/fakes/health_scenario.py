@@ -615,6 +615,8 @@ class Scenario:
             "extensions": (("plpgsql", "1.0"), ("pg_stat_statements", "1.10")),
             "pg_hba.conf rules": (("host", ["replication"], ["replicator"], "all", None, "scram-sha-256"),),
             "recorded passwords": (),
+            "health invalid databases": (),
+            "update of pg_stat_statements": (),
             "roles with an access rule": (),
             "role attributes": (),
             "data directory": (("/var/lib/postgresql/data/pgdata",),),

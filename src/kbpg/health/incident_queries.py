@@ -49,6 +49,15 @@ select slot_name::text, slot_type = 'logical', coalesce(age(xmin), 0), coalesce(
   from pg_catalog.pg_replication_slots
 """
 
+INVALID_DATABASES_QUERY = """
+select datname::text from pg_catalog.pg_database
+ where datconnlimit = -2 and not pg_is_in_recovery()
+   and oid not in (select objid from pg_catalog.pg_locks
+                    where classid = 'pg_catalog.pg_database'::regclass and mode = 'AccessExclusiveLock')
+ order by 1
+"""
+"""DROP DATABASE sets this limit before it waits for a checkpoint. One that is still running has the lock."""
+
 OLD_TABLES_QUERY = """
 with candidates (database, name, is_catalog, owner, options, xid_age, multixact_age) as (
   select current_database(), format('%I.%I', n.nspname, c.relname), c.oid < 16384,
@@ -85,18 +94,27 @@ class OldTable(NamedTuple):
 
 
 SEQUENCES_QUERY = """
-with uses (sequence, relation, number) as (
+with recursive keys (sequence, relation, number) as (
   select objid, refobjid, refobjsubid from pg_catalog.pg_depend
    where classid = 'pg_catalog.pg_class'::regclass and deptype = 'i' and refobjsubid > 0
   union
   select d.refobjid, a.adrelid, a.adnum from pg_catalog.pg_attrdef a join pg_catalog.pg_depend d on d.objid = a.oid
    where d.classid = 'pg_catalog.pg_attrdef'::regclass and d.refclassid = 'pg_catalog.pg_class'::regclass),
+foreign_keys as materialized (
+  select conrelid, unnest(conkey)::int as conkey, confrelid, unnest(confkey)::int as confkey
+    from pg_catalog.pg_constraint where contype = 'f' and conparentid = 0),
+uses (sequence, key_pages, relation, number) as (
+  select sequence, relpages, relation, number from keys join pg_catalog.pg_class c on c.oid = relation
+  union
+  select sequence, key_pages, conrelid, conkey
+    from uses join foreign_keys on (confrelid, confkey) = (relation, number)),
 narrow as (
-  select sequence, min(case t.typlen when 2 then 32767 else 2147483647 end) as highest, max(c.relpages) as pages,
-         array_agg(array[format('%s.%I', c.relnamespace::regnamespace, c.relname), quote_ident(a.attname),
-                         c.relowner::regrole::text]) as columns
+  select sequence, min(highest) as highest, max(greatest(key_pages, c.relpages)) as pages,
+         array_agg(distinct array[format('%s.%I', c.relnamespace::regnamespace, c.relname), quote_ident(a.attname),
+                                  c.relowner::regrole::text, highest::text]) as columns
     from uses join pg_catalog.pg_attribute a on (a.attrelid, a.attnum) = (relation, number)
-    join pg_catalog.pg_class c on c.oid = relation join pg_catalog.pg_type t on t.oid = a.atttypid
+    join pg_catalog.pg_class c on c.oid = relation join pg_catalog.pg_type t on t.oid = a.atttypid,
+    lateral (select case t.typlen when 2 then 32767 else 2147483647 end) as type_limit (highest)
    where coalesce(nullif(t.typbasetype, 0), t.oid) in ('int2'::regtype, 'int4'::regtype) and a.attinhcount = 0
      and c.relkind in ('r', 'p') group by 1),
 limited as materialized (
@@ -111,15 +129,20 @@ limited as materialized (
      and c.oid not in (select relation from pg_catalog.pg_locks
                         where relation is not null and mode in ('ShareRowExclusiveLock', 'AccessExclusiveLock'))
    order by pages desc nulls last limit 2000)
-select current_database()::text, name, coalesce(columns, '{}'), value, last::bigint,
-       ((value - first) / (last - first))::float8
+select current_database()::text, name,
+       array(select array[columns[n][1], columns[n][2], columns[n][3]] from generate_subscripts(columns, 1) as n
+              where abs(value::numeric) >= columns[n][4]::int / 2),
+       value, last::bigint, ((value - first) / (last - first))::float8
   from limited, pg_sequence_last_value(oid) as value where (value - first) / (last - first) >= 0.75 order by 6 desc
 """
-"""Reading a sequence locks it, so only those of the 2000 largest tables are read, and none that would block."""
+"""A sequence's values must fit the columns that it fills, and all that reference those, directly or not.
+
+Reading a sequence locks it, so only those of the 2000 largest tables are read, and none that would block.
+"""
 
 
 class UsedSequence(NamedTuple):
-    """The names are quoted. `columns` has the table, name and owner of those that are narrower than bigint."""
+    """The names are quoted. `columns` has the table, name and owner of those that it outgrows."""
 
     database: str
     name: str

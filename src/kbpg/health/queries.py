@@ -383,6 +383,7 @@ class SqlQueries:
         self.prepared = self._on_nodes("prepared", PREPARED_QUERY)
         self.notify_queue = self._on_nodes("notify queue", incident_queries.NOTIFY_QUEUE_QUERY)
         self.horizons = self._on_nodes("horizons", incident_queries.SLOT_HORIZONS_QUERY)
+        self.invalid_databases = self._on_nodes("invalid databases", incident_queries.INVALID_DATABASES_QUERY)
         self.old_tables = self._in_each_database("old tables", incident_queries.OLD_TABLES_QUERY)
         self.sequences = self._in_each_database("sequences", incident_queries.SEQUENCES_QUERY)
         self.indexes = self._in_each_database("indexes", _AFFECTED_INDEXES_SQL)

@@ -15,6 +15,7 @@ from typing import Any
 
 lazy import psycopg
 
+from kbpg.cluster.catalog import DATABASES_QUERY
 from kbpg.cluster.patroni_change import UNAUTHORIZED
 from kbpg.common.errors import HostError, NotConverged
 from kbpg.common.parallel import parallel_map, run_in_background
@@ -45,7 +46,6 @@ from kbpg.steps.resources.patroni import RELOAD_MARGIN
 WORKERS = 16
 """Number of endpoints that are tested concurrently."""
 _CONSOLE = "show version"
-_DATABASES = "select datname from pg_catalog.pg_database where datallowconn"
 
 PasswordTest = Callable[[Secret], bool]
 """Returns whether a password is accepted. Raises `LoginInconclusive` if it is neither accepted nor rejected."""
@@ -232,21 +232,24 @@ def role_for_password_key(own: Credentials, name: str) -> str:
 def _application_role_endpoints(runtime: Runtime, name: str, user: str) -> Iterator[LoginEndpoint]:
     """Yield the endpoints of a role: bypassing PgBouncer, and through each of the role's pools.
 
-    A pool outlives its database; such pools are skipped, as are logins that the access rules reject.
+    A database that is missing or invalid is skipped, although its pools remain. So are logins that the access rules
+    reject.
     """
     context = runtime.context
     inventory = context.inventory
     pools = _pools_fact(context)
-    there = RowsFact(context.superuser_login(), "open databases", _DATABASES, live=True)
+    there = RowsFact(context.superuser_login(), "open databases", DATABASES_QUERY, live=True)
     facts = runtime.refresh_facts(
         merge_facts(dict.fromkeys(context.proxy_names, (pools,)), dict.fromkeys(context.db_names, (there,)))
     )
     existing = {row[0] for host in context.topology.current for row in facts.get_or_none(there, host) or ()}
+    own = default_database(inventory, user)
+    if own not in existing:
+        own = "postgres"
     for proxy in context.proxy_names:
         rows = facts.get_or_none(pools, proxy) or ()
         pooled = [row["database"] for row in rows if row["user"] == user]
         used = [database for database in pooled if database.removesuffix(READ_SUFFIX) in existing]
-        own = default_database(inventory, user)
         if accepts_password_on_proxy(inventory, proxy, inventory.ports.primary, user, own):
             yield _sql_endpoint(runtime, name, proxy, user, own, inventory.ports.primary)
         for database in dict.fromkeys((own, *used)):

@@ -20,6 +20,7 @@ from kbpg.steps.resources.databases import (
     UnmanagedObjects,
     extensions_fact,
 )
+from kbpg.steps.resources.extensions import UpdatedExtension
 from kbpg.steps.resources.grants import DatabaseGrant, OwnerAccess, SchemaGrant, table_creator_roles
 from kbpg.steps.resources.locked_roles import RuleMarkers
 from kbpg.steps.resources.pooled_connections import NoRejectedServerConnections
@@ -170,6 +171,7 @@ def stages(context: Context) -> Iterator[Stage]:
     yield from database_stages(context)
     yield from capability_stages(context, lambda hooks: hooks.database_stages)
     yield Stage("recorded passwords", on_each(nodes, NoPasswordsInStatStatements(context)))
+    yield Stage("extension updates", on_cluster(UpdatedExtension(context, "pg_stat_statements")))
     yield Stage("every node", probes(context, nodes, pgvector_version_probe))
     yield Stage("vector query", vector_query_probes(context))
 

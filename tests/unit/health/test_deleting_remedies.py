@@ -23,6 +23,12 @@ REVIEWED = {
     ("health/checks/disk.py", "rm -"): "for space: the reserve, or a file that is not PostgreSQL's",
     ("health/checks/disk.py", "--remove-files"): "the files are in the archive",
     ("health/checks/disk.py", "discard"): "for space: what a restore has kept; the command asks first",
+    ("health/checks/postgres.py", "DROP DATABASE"): "names the cause",
+    (
+        "health/checks/postgres.py",
+        "drop database",
+    ): "an invalid one, with which PostgreSQL allows nothing else",
+    ("cluster/assessment/write_promise.py", "DROP DATABASE"): "the same",
     ("health/checks/patroni.py", "discard"): "for space: what a restore has kept; the command asks first",
     ("capabilities/backup/health/diagnosis.py", "discard"): "a restored copy, which the backups still have",
     ("capabilities/backup/health/backups.py", "backup expire"): "for space: only what is past the retention",

@@ -5,6 +5,7 @@ import shlex
 import pytest
 from tests.fakes.health_scenario import GB, Scenario
 
+from kbpg.cluster.assessment.write_promise import WriteObstaclesFact
 from kbpg.health.finding import Severity
 from kbpg.health.incident_queries import (
     DiskContentsFact,
@@ -103,6 +104,19 @@ def test_what_holds_the_horizon(scenario, view, rows, cause):
     found = only(scenario, "freeze-overdue")
     assert cause in found.seen
     assert "vacuum (freeze) public.t" in found.remedy
+
+
+def test_an_invalid_database_of_the_inventory_explains_the_failed_logins(scenario):
+    error = 'FATAL:  cannot connect to invalid database "keybuzz"'
+    for host, facts in scenario.named.items():
+        for fact in facts.values():
+            if getattr(getattr(fact, "login", None), "database", "") in ("keybuzz", "keybuzz_ro"):
+                scenario.silence(host, fact, error)
+    scenario.report("db-1", WriteObstaclesFact.for_cluster(scenario.context), {"keybuzz": "invalid"})
+    scenario.report("db-1", scenario.ask.views.invalid_databases, [("keybuzz",)])
+    found = only(scenario, "database-missing")
+    assert "database keybuzz is invalid" in found.seen
+    assert "cluster: an application cannot write" in found.explains
 
 
 @pytest.mark.parametrize(("used", "severity"), [(0.8, Severity.WARNING), (0.96, Severity.CRITICAL)])

@@ -107,7 +107,12 @@ def find_live_statement(runtime: Runtime, node: str, queryid: int) -> list[State
 
 def count_live_evictions(runtime: Runtime, node: str) -> int:
     """Raises `Refused`, `HostError`."""
-    ((count,),) = query_node(runtime, node, _EVICTIONS_SQL.format(schema=_find_schema(runtime, node)))
+    try:
+        ((count,),) = query_node(runtime, node, _EVICTIONS_SQL.format(schema=_find_schema(runtime, node)))
+    except HostError as error:
+        if 'pg_stat_statements_info" does not exist' in error.reason:
+            raise Refused("the pg_stat_statements extension is outdated", hint="kbpg step 05") from error
+        raise
     return int(count)
 
 

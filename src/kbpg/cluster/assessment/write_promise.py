@@ -23,6 +23,7 @@ from kbpg.services.templates import sql_identifier, sql_literal
 
 READ_ONLY = "default_transaction_read_only"
 OBSTACLES = {
+    "invalid": ("it is invalid, because DROP DATABASE was interrupted", "DROP DATABASE {database}"),
     "closed": ("it does not allow connections", "ALTER DATABASE {database} ALLOW_CONNECTIONS true"),
     "database limit": ("its connection limit is 0", "ALTER DATABASE {database} CONNECTION LIMIT -1"),
     "role limit": ("the role's connection limit is 0", "ALTER ROLE {role} CONNECTION LIMIT -1"),
@@ -80,6 +81,7 @@ class WriteObstaclesFact(SqlFact[dict[str, str]]):
         return f"""
 select a.database,
        case when d.oid is null or r.oid is null then 'missing'
+            when d.datconnlimit = -2 then 'invalid'
             when not d.datallowconn then 'closed'
             when d.datconnlimit = 0 then 'database limit'
             when r.rolconnlimit = 0 then 'role limit'

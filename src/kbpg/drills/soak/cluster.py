@@ -23,7 +23,9 @@ RECOVERY_TIMEOUT = 300.0
 """Seconds for the cluster to become healthy. A former primary may first wait for a repository that is down."""
 POLL_INTERVAL = 0.5
 
-_DATABASES = SQL("select datname from pg_database where datname not in ('template0', {}) order by 1")
+_DATABASES = SQL(
+    "select datname from pg_database where datname not in ('template0', {}) and datconnlimit <> -2 order by 1"
+)
 _USER_DATA = SQL("""
 select c.oid::regclass::text from pg_class c
  where relkind in ('r', 'p', 'm', 'S') and relpersistence <> 't'

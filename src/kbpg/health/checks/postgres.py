@@ -16,13 +16,32 @@ from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.rules.versions import FIXED_HNSW
 from kbpg.services.layout import CONTAINER_UID, PATRONI
+from kbpg.services.psql_command import kbpg_psql_command
 from kbpg.services.templates import sql_identifier
 from kbpg.steps.resources.databases import Database, Role, UnmanagedObjects
 from kbpg.steps.resources.roles import ManagedRole, NoPasswordsInStatStatements
 from kbpg.steps.resources.versions import RunningVersions, VersionHistory, parse_versions
 
 
+def _invalid_databases(snapshot: Snapshot) -> list[str]:
+    return [name for (name,) in snapshot.on_primary(snapshot.ask.views.invalid_databases) or ()]
+
+
+def _observe_invalid_database(name: str) -> Observation:
+    return Observation(
+        CLUSTER,
+        f"database {name} is invalid, because DROP DATABASE was interrupted",
+        ("if its data is still needed, restore it from a backup, to a time before the DROP",),
+        kbpg_psql_command(f"drop database {sql_identifier(name)}"),
+        why="it refuses all connections and can only be dropped; until then it uses disk space and blocks upgrades",
+        subject=f"database {name}",
+    )
+
+
 def check_missing_databases(snapshot: Snapshot) -> Iterable[Observation]:
+    for name in _invalid_databases(snapshot):
+        if name in snapshot.inventory.database_names:
+            yield _observe_invalid_database(name)
     for step, found in snapshot.drifted_resources(Database):
         name = found.placed.resource.id.removeprefix("database:")
         if (
@@ -97,9 +116,14 @@ def check_role_passwords(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_unmanaged_databases_and_roles(snapshot: Snapshot) -> Iterable[Observation]:
     names, roles = UnmanagedObjects(snapshot.context).list_databases_and_roles(snapshot.facts)
-    for kind, found in (("database", names), ("role", roles)):
-        for name in found:
-            yield Observation(CLUSTER, f"{kind} {name} is not in the inventory", subject=f"{kind} {name}")
+    invalid = _invalid_databases(snapshot)
+    for name in names:
+        if name in invalid:
+            yield replace(_observe_invalid_database(name), severity=Severity.WARNING)
+        else:
+            yield Observation(CLUSTER, f"database {name} is not in the inventory", subject=f"database {name}")
+    for name in roles:
+        yield Observation(CLUSTER, f"role {name} is not in the inventory", subject=f"role {name}")
 
 
 def check_scram_authentication(snapshot: Snapshot) -> Iterable[Observation]:

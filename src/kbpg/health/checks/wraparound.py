@@ -130,8 +130,8 @@ def check_sequences(snapshot: Snapshot) -> Iterator[Observation]:
                 CLUSTER,
                 f"{each.name} in {each.database} is at {each.value:,} of {each.limit:,} ({each.used:.0%})",
                 tuple(
-                    f"changing {table}.{column} rewrites the table under an exclusive lock; drop views on it first, "
-                    "and widen the columns that reference it too"
+                    f"{table}.{column} is too narrow; changing it rewrites the table under an exclusive lock, and "
+                    "fails while a view uses it"
                     for table, column, _ in each.columns
                 ),
                 f"{widen_command(each)} && {{kbpg}} reconnect",

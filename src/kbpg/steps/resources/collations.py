@@ -29,7 +29,8 @@ select datname::text, '', datlocprovider = 'i',
        coalesce(to_jsonb(d) ->> 'datlocale', to_jsonb(d) ->> 'daticulocale', datcollate), datcollversion,
        pg_database_collation_actual_version(oid)
   from pg_catalog.pg_database d
- where current_database() = 'postgres' and datallowconn and datcollversion is not null and datlocprovider <> 'b'
+ where current_database() = 'postgres' and datallowconn and datconnlimit <> -2
+   and datcollversion is not null and datlocprovider <> 'b'
 union all
 select current_database()::text, oid::regcollation::text, collprovider = 'i',
        coalesce(to_jsonb(c) ->> 'colllocale', to_jsonb(c) ->> 'colliculocale', collcollate),

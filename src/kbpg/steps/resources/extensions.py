@@ -1,27 +1,72 @@
-"""Refuse changes that would leave an installed extension without its files, or PostgreSQL without a library."""
+"""Keep extensions usable: update those that kbpg queries, and refuse changes that would remove their files."""
 
 from collections.abc import Collection, Mapping
 from typing import Any
 
+lazy from psycopg.sql import SQL, Identifier
+
 from kbpg.cluster.catalog import query_all_databases
-from kbpg.common.errors import Refused
-from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import Runtime
+from kbpg.common.errors import HostError, Refused
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Facts, NotKnown
+from kbpg.engine.model import Change, Runtime, Want
 from kbpg.engine.transport.host import Writer
 from kbpg.inventory.extensions import extension_catalog, extension_libraries
 from kbpg.services.patroni import parameters_of
 from kbpg.services.postgres import PRELOAD_SETTING, split_libraries
+from kbpg.services.psql_command import kbpg_psql_command
 from kbpg.services.sql_facts import RowsFact
+from kbpg.services.templates import sql_literal
 from kbpg.steps.resources.container import ONE_OFF_OPTIONS
+from kbpg.steps.resources.databases import PrimaryResource
 
 # An extension whose files are missing already is no reason to keep the current image
 _INSTALLED_QUERY = """
 select current_database()::text, name::text from pg_catalog.pg_available_extensions
  where installed_version is not null order by 2
 """
+_UPDATE_QUERY = """
+select installed_version, default_version
+  from pg_catalog.pg_available_extensions, pg_catalog.pg_extension_update_paths(name)
+ where name = {name} and (source, target) = (installed_version, default_version) and path is not null
+"""
 _LIBRARIES_QUERY = "select pg_ls_dir(setting) from pg_catalog.pg_config where name = 'PKGLIBDIR'"
 _LIST_FILES_SCRIPT = 'ls "$(pg_config --sharedir)/extension" "$(pg_config --pkglibdir)"'
 _KEEP_OR_DROP_HINT = "list it under the database's extensions in the inventory, or run DROP EXTENSION first"
+
+
+class UpdatedExtension(PrimaryResource):
+    """If it is installed in the database postgres, an extension has the newest version that it can be updated to.
+
+    pg_upgrade keeps the old version, so an adopted cluster may lack the views and columns that kbpg reads.
+    """
+
+    def __init__(self, context: Context, name: str) -> None:
+        super().__init__(context)
+        self.id = f"extension version:postgres.{name}"
+        self._name = name
+        self._fact = RowsFact(self._login, f"update of {name}", _UPDATE_QUERY.format(name=sql_literal(name)))
+        self.facts = (self._fact,)
+
+    def want(self, facts: Facts) -> Want:
+        for _, newest in self.on_primary(facts, self._fact):
+            return {"version": newest}
+        return {}
+
+    def have(self, facts: Facts) -> Want:
+        for installed, _ in self.on_primary(facts, self._fact):
+            return {"version": installed}
+        return {}
+
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        try:
+            self.execute(runtime, SQL("ALTER EXTENSION {} UPDATE").format(Identifier(self._name)))
+        except HostError as error:
+            if "other objects depend on it" not in error.reason:
+                raise
+            listing = kbpg_psql_command(f"alter extension {self._name} update").format(kbpg="kbpg")
+            hint = f"drop those objects until it is updated; this lists them: {listing}"
+            raise HostError(error.host, error.reason, hint=hint) from error
 
 
 def preloaded_libraries(config: Mapping[str, Any]) -> dict[str, str]:
