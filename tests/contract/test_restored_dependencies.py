@@ -1,7 +1,7 @@
 """What a restored table needs comes back with it, or is reported."""
 
 import pytest
-from tests.contract.partial_restore import TARGET
+from tests.contract.partial_restore import TARGET, put_back
 
 from kbpg.on_host.backup import instance, large_objects, partial
 from kbpg.on_host.backup.messages import Selection
@@ -121,10 +121,11 @@ create view recent as table early; create table notes (event int references earl
     loaded = bring("public.early")
     assert loaded.dependencies == ["sequence public.events_id_seq"]
     assert loaded.missing == [
-        "view public.recent",
         "table constraint notes_event_fkey on public.notes",
-        "the link of early to its parent public.events: FOR VALUES FROM (0) TO (9)",
+        "the link of public.early to its parent public.events",
     ]
+    put_back(app, loaded)
+    assert app.ask(app.living, "insert into early default values; table recent") == "1"
 
 
 def test_what_cannot_come_back_is_listed_and_the_copy_stays_usable(app, bring):

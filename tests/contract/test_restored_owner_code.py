@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 
 import pytest
-from tests.contract.partial_restore import TARGET
+from tests.contract.partial_restore import TARGET, put_back
 from tests.fakes import owner_code
 
 from kbpg.on_host.backup import dump_filter, instance, restore_test
@@ -55,6 +55,45 @@ def test_partial_restore(app, bring, part, rows, dropped):
         app.ask(server, AS_OWNER + owner_code.SCHEMA + DEFINITIONS + owner_code.FORCE_POLICY)
     with no_superuser_calls(app):
         assert bring(part).rows == rows
+
+
+AROUND = """
+create table notes (n int references items); insert into notes values (1);
+create index on notes ((n + report('referencing index', 0)));
+create materialized view listing as select report('materialized', id) from items;
+create view constant as select '{1}'::amount[] from items;
+alter table items add foreign key (id) references items;
+"""
+
+
+@pytest.mark.parametrize(
+    ("kind", "part"), [("table", "owner_code.items"), ("table", "owner_code.early"), ("schema", "owner_code")]
+)
+def test_the_printed_transaction(app, bring, kind, part):
+    app.both(AS_OWNER + owner_code.SCHEMA + DEFINITIONS + AROUND + owner_code.FORCE_POLICY)
+    app.ask(app.living, f"drop {kind} {part} cascade")
+    with no_superuser_calls(app):
+        put_back(app, bring(part))
+    assert app.rows("owner_code.events natural join owner_code.notes, owner_code.listing") == 3
+
+
+@pytest.mark.parametrize(
+    ("table", "owned", "missing"),
+    [
+        ("items", "listing", "materialized view owner_code.listing"),
+        ("items", "constant", "view owner_code.constant"),
+        ("items", "notes", "table constraint notes_n_fkey on owner_code.notes"),
+        ("early", "events", "the link of owner_code.early to its parent owner_code.events"),
+    ],
+)
+def test_the_printed_transaction_leaves_out_a_superusers_objects(app, bring, table, owned, missing):
+    change = f"reset role; alter table {owned} owner to admin"
+    app.both(AS_OWNER + owner_code.SCHEMA + DEFINITIONS + AROUND + change)
+    app.ask(app.living, f"drop table owner_code.{table} cascade")
+    with no_superuser_calls(app):
+        loaded = bring(f"owner_code.{table}")
+        put_back(app, loaded)
+    assert loaded.missing == [missing]
 
 
 @pytest.mark.usefixtures("bring")

@@ -17,10 +17,10 @@ from kbpg.on_host.backup.messages import Loaded
 def test_a_mistyped_name_leaves_the_copy_usable(
     app: Servers, bring: Callable[..., Loaded], typo: str
 ) -> None:
-    app.ask(app.copy, "create table numbers as select generate_series(1, 9) as n")
+    app.both("create table numbers as select generate_series(1, 9) as n")
     with pytest.raises(Exception, match="does not exist"):
         bring(typo)
-    assert bring("public.numbers") == Loaded(TARGET, tables=1, rows=9, large_objects=0)
+    assert bring("public.numbers") == Loaded(TARGET, tables=1, rows=9, large_objects=0, put_back=[])
 
 
 @pytest.mark.parametrize("part", ["public.numbers", "public", ""])
@@ -71,7 +71,7 @@ def test_child_table_is_restored_without_affecting_its_live_parent(
     before = app.living_data(), app.rows("events"), app.rows("places")
     loaded = bring(f"public.{table}")
     assert (loaded.tables, loaded.rows) == (1, 1)
-    assert loaded.missing[-1].startswith(f"the link of {table} to its parent public.")
+    assert any(f"the link of public.{table} to its parent" in each for each in loaded.missing) != dropped
     assert (app.living_data(), app.rows("events"), app.rows("places")) == before
     assert app.rows(f"{TARGET}.{table}") == 1
 
@@ -80,7 +80,7 @@ def test_partitioned_table_is_restored_with_all_partitions(
     app: Servers, bring: Callable[..., Loaded]
 ) -> None:
     app.both(PARTITIONED)
-    assert bring("public.events") == Loaded(TARGET, tables=2, rows=2, large_objects=0)
+    assert bring("public.events") == Loaded(TARGET, tables=2, rows=2, large_objects=0, put_back=[])
     assert app.rows(f"{TARGET}.events") == 2
 
 
@@ -93,7 +93,7 @@ create index on items using gin (tags);
 insert into items values ('colour => red', '<a>b</a>');
 """)
     before = app.living_data()
-    assert bring("public") == Loaded(TARGET, tables=1, rows=1, large_objects=0)
+    assert bring("public") == Loaded(TARGET, tables=1, rows=1, large_objects=0, put_back=[])
     assert app.ask(app.living, f"select tags -> 'colour', title from {TARGET}.items") == "red|b"  # noqa: S608
     assert app.living_data() == before
 
@@ -195,7 +195,11 @@ def test_restored_objects_do_not_modify_live_data(
     before = app.living_data()
     loaded = bring(part)
     assert (loaded.tables, loaded.rows) == (1, 2)
-    assert {each.split()[0] for each in loaded.missing} == {"constraint", "trigger", "rule"}
+    assert set(loaded.missing) >= {
+        "table constraint orders_customer_fkey on shop.orders",
+        "trigger note on shop.orders",
+        "rule also on shop.orders",
+    }
     assert app.living_data() == before
     app.ask(app.living, f"insert into {TARGET}.orders (customer, number) values (7, 8)")  # noqa: S608
     assert app.living_data() == before

@@ -16,6 +16,10 @@ NO_LARGE_OBJECTS_WARNING = (
     "if the rows refer to any, run kbpg apply-all and restore again"
 )
 """For a table or schema that an agent up to kbpg 0.5 has restored."""
+NO_TRANSACTION_WARNING = (
+    "warning: the hosts' backup agent is outdated, and wrote no transaction that puts a dropped table back; "
+    "to get one, run kbpg apply-all and restore again"
+)
 
 
 class AnyReleaseAgentClient(AgentClient):

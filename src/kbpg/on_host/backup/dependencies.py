@@ -1,4 +1,4 @@
-"""Compare what a restored schema uses, and what used it, with the live database."""
+"""Compare what a restored schema uses with the live database."""
 
 # ruff: noqa: S608 (the queries are composed of constants)
 
@@ -9,7 +9,14 @@ from dataclasses import dataclass
 from kbpg.on_host.backup.instance import Session, quote_ident
 from kbpg.on_host.protocol import AgentError
 
-_MOVABLE = (
+Address = tuple[int, int]
+"""The OIDs of a system catalog and of an object in it."""
+PG_TYPE = 1247
+PG_CLASS = 1259
+PG_NAMESPACE = 2615
+PG_REWRITE = 2618
+
+MOVABLE = (
     "type",
     "sequence",
     "function",
@@ -17,7 +24,6 @@ _MOVABLE = (
     "text search configuration",
     "text search dictionary",
 )
-_SCHEMA = "select 'pg_namespace'::regclass::oid, quote_ident(%s)::regnamespace::oid"
 # An object with its parts: a schema's tables, their indexes and defaults, or a domain's constraints
 _PARTS = """
 with recursive part (class, id) as (
@@ -40,16 +46,18 @@ select * from used where not exists (
   select from pg_depend where (classid, objid, objsubid) = (class, id, 0) and deptype in ('i', 'e'))
 except table part order by 1, 2
 """
-_USERS = f"""{_PARTS}
-select case when ev_class is null then classid else 'pg_class'::regclass::oid end, coalesce(ev_class, objid)
-from part join pg_depend on (refclassid, refobjid) = (class, id)
- left join pg_rewrite on (pg_rewrite.tableoid, pg_rewrite.oid, rulename) = (classid, objid, '_RETURN')
- left join pg_constraint on (pg_constraint.tableoid, pg_constraint.oid) = (classid, objid)
-where deptype = 'n' and coalesce(conparentid, 0) = 0 except table part order by 1, 2
+# The parts that ALTER … SET SCHEMA must move one by one, such as a range type's constructors. A table's sequences follow it
+_MEMBERS = f"""{_PARTS}
+select class, id from part join pg_depend on (classid, objid) = (class, id)
+where refclassid = 'pg_namespace'::regclass and not exists (
+  select from pg_sequence join pg_depend on (classid, objid) = ('pg_class'::regclass, seqrelid)
+  where (classid, objid, refclassid) = (class, id, 'pg_class'::regclass))
+order by 1, 2
 """
 _IDENTIFY = """
-select class, id, found.type, identity, object_names, object_args from (values (%s::oid, %s::oid)) object (class, id),
-  pg_identify_object(class, id, 0) found, pg_identify_object_as_address(class, id, 0)
+select class, id, found.type, identity, object_names, object_args
+from (values (%s::oid, %s::oid, %s::int)) object (class, id, attribute),
+  pg_identify_object(class, id, attribute) found, pg_identify_object_as_address(class, id, attribute)
 """
 _DEFINITION = """
 with object (class, id) as (values (%s::oid, %s::oid))
@@ -68,7 +76,7 @@ from object
 
 
 @dataclass(frozen=True)
-class _Object:
+class CatalogObject:
     """An object of the copy. `kind`, `names` and `arguments` find it in another database."""
 
     catalog: int
@@ -79,17 +87,19 @@ class _Object:
     arguments: list[str]
 
     @property
-    def address(self) -> tuple[int, int]:
+    def address(self) -> Address:
         return self.catalog, self.oid
 
     def __str__(self) -> str:
         return f"{self.kind} {self.identity}"
 
 
-def find_dropped_users(copy: Session, live: Session, schema: str) -> list[str]:
-    """Return the objects outside the schema that used it and no longer exist, as after DROP TABLE CASCADE."""
-    users = _related(copy, _USERS, copy.execute(_SCHEMA, [schema]).fetchall()[0])
-    return [str(each) for each in users if _live_address(live, each) is None]
+def schema_address(copy: Session, schema: str) -> Address:
+    return PG_NAMESPACE, copy.execute("select quote_ident(%s)::regnamespace::oid", [schema]).fetchall()[0][0]
+
+
+def find_members(copy: Session, address: Address) -> list[CatalogObject]:
+    return _related(copy, _MEMBERS, address)
 
 
 def move_into_schema(copy: Session, live: Session, schema: str) -> list[str]:
@@ -97,14 +107,14 @@ def move_into_schema(copy: Session, live: Session, schema: str) -> list[str]:
 
     Raises `AgentError` if any of them cannot be restored with it.
     """
-    visited: set[tuple[int, int]] = set()
-    needed: list[_Object] = []
+    visited: set[Address] = set()
+    needed: list[CatalogObject] = []
 
-    def visit(found: _Object) -> None:
+    def visit(found: CatalogObject) -> None:
         if found.address in visited:
             return
         visited.add(found.address)
-        used = _related(copy, _USED, found.address) if found.kind in _MOVABLE else []
+        used = _related(copy, _USED, found.address) if found.kind in MOVABLE else []
         if found.kind == "sequence":  # it does not need the table that owns it
             used = []
         for each in used:
@@ -112,32 +122,33 @@ def move_into_schema(copy: Session, live: Session, schema: str) -> list[str]:
         if any(each in needed for each in used) or not _is_usable(copy, live, found):
             needed.append(found)
 
-    address = copy.execute(_SCHEMA, [schema]).fetchall()[0]
+    address = schema_address(copy, schema)
     visited.update(copy.execute(f"{_PARTS} table part", address))
     for each in _related(copy, _USED, address):
         visit(each)
-    if lacking := [str(each) for each in needed if each.kind not in _MOVABLE]:
+    if lacking := [str(each) for each in needed if each.kind not in MOVABLE]:
         raise AgentError(
             f"the live database lacks what the restored objects need: {', '.join(lacking)}; create that first, "
             "or use --database alone, which restores into a new database"
         )
     for each in needed:
-        current = _identify(copy, each.address)  # a function's argument types may have moved
         if each.kind == "sequence":
-            copy.execute(f"alter {current} owned by none")
-        copy.execute(f"alter {current} set schema {quote_ident(schema)}")
+            copy.execute(f"alter {each} owned by none")
+        for member in find_members(copy, each.address):
+            current = identify(copy, member.address)  # a function's argument types may have moved
+            copy.execute(f"alter {current} set schema {quote_ident(schema)}")
     return sorted(map(str, needed))
 
 
-def _identify(copy: Session, address: tuple[int, int]) -> _Object:
-    return _Object(*copy.execute(_IDENTIFY, address).fetchall()[0])
+def identify(copy: Session, address: Address, column: int = 0) -> CatalogObject:
+    return CatalogObject(*copy.execute(_IDENTIFY, [*address, column]).fetchall()[0])
 
 
-def _related(copy: Session, query: str, address: tuple[int, int]) -> list[_Object]:
-    return [_identify(copy, each) for each in copy.execute(query, address).fetchall()]
+def _related(copy: Session, query: str, address: Address) -> list[CatalogObject]:
+    return [identify(copy, each) for each in copy.execute(query, address).fetchall()]
 
 
-def _live_address(live: Session, found: _Object) -> tuple[int, int] | None:
+def live_address(live: Session, found: CatalogObject) -> Address | None:
     import psycopg
 
     query = "select classid, objid from pg_get_object_address(%s, %s::text[], %s::text[])"
@@ -147,9 +158,9 @@ def _live_address(live: Session, found: _Object) -> tuple[int, int] | None:
         return None
 
 
-def _is_usable(copy: Session, live: Session, found: _Object) -> bool:
+def _is_usable(copy: Session, live: Session, found: CatalogObject) -> bool:
     """Return whether the live database has it with the same definition. An enum may have gained values."""
-    address = _live_address(live, found)
+    address = live_address(live, found)
     if address is None:
         return False
     labels, *definition = copy.execute(_DEFINITION, found.address).fetchall()[0]

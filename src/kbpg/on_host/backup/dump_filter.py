@@ -13,15 +13,15 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from kbpg.on_host.backup import owners
+from kbpg.on_host.backup.dependencies import Address
+from kbpg.on_host.backup.dump_entries import HEADER, join_quoted_lines
 from kbpg.on_host.backup.instance import Session
 from kbpg.on_host.protocol import AgentError
 
 BATCH_BYTES = 32 << 20
 """How much of a table's data waits in a temporary table, until its owner inserts it."""
 _END_OF_ROWS = b"\\.\n"
-_HEADER = re.compile(rb"-- TOC entry \d+ \((class \d+ OID \d+)\)")
 _ATTACH = re.compile(rb'ALTER (?:TABLE ONLY|INDEX) ((?:"[^"]*"|[^" ])+) ATTACH PARTITION ')
-_QUOTE = re.compile(rb"""['"]|\$(?:[A-Za-z_]\w*)?\$""")
 
 # An enum's hash differs between databases, so pg_dump sends such a partition's rows through its root
 _IS_REROUTED = """exists (
@@ -142,6 +142,14 @@ select format('class %s OID %s', class, id), case when class = 'pg_class'::regcl
   ({_CALL_AS_OWNER})
 from object join pg_roles on pg_roles.oid = owner where not rolsuper and object.schema in (table dumped)
 """
+# The relations and parts that have no such call, although they use a function of a role that is no superuser
+_SUPERUSERS_OBJECTS_WITH_CODE = f"""
+with recursive selected as (select tableoid, * from pg_class), {owners.SHARED_HIERARCHIES}, {_RELATION_PARTS},
+{owners.CALLING_OBJECTS}
+select class, id from calling join part using (class, id) join selected on oid = relation
+ join pg_roles on pg_roles.oid = relowner
+where rolsuper or relation in (table shared)
+"""
 
 # --- Rows ---
 # The columns that the dump has for the table `loaded`. They are staged as text, because a cast may check a domain.
@@ -226,10 +234,10 @@ class DumpFilter:
         """Yield the new script for the lines of the dump."""
         entry = b""
         definition: list[bytes] = []
-        for line in _join_quoted_lines(dump):
-            if header := _HEADER.match(line):
+        for line in join_quoted_lines(dump):
+            if header := HEADER.match(line):
                 yield self._define(entry, definition) if entry else b"".join(definition) + _SETUP
-                entry = header[1]
+                entry = header["key"]
                 definition = []
             elif line.startswith(b"COPY "):
                 self.tables += 1
@@ -243,12 +251,16 @@ class DumpFilter:
                 definition.append(line)
         yield self._define(entry, definition)
 
+    def as_owner(self, entry: bytes, sql: bytes) -> bytes:
+        """Return a statement that runs `sql` as the owner of the entry's object, if that is necessary."""
+        if sql and (call := self._calls.get(entry)):
+            return b"%s'%s'::text);\n" % (call, sql.replace(b"'", b"''"))
+        return sql
+
     def _define(self, entry: bytes, definition: list[bytes]) -> bytes:
         sql = b"".join(definition)
         attached = _ATTACH.match(sql)  # such an entry has no OID
-        if sql and (call := self._calls.get(attached[1] if attached else entry)):
-            sql = b"%s'%s'::text);\n" % (call, sql.replace(b"'", b"''"))
-        return sql + self._privileges.pop(entry, b"")
+        return self.as_owner(attached[1] if attached else entry, sql) + self._privileges.pop(entry, b"")
 
     def _load(self, entry: bytes, statement: bytes, rows: Iterator[bytes]) -> Iterator[bytes]:
         load = self._loads.get(entry, _TableLoad(b"", None))
@@ -273,22 +285,11 @@ class DumpFilter:
             yield b"%s%s truncate %s;\n" % (_END_OF_ROWS, load.call, staging)
 
 
+def find_superusers_objects_with_code(copy: Session) -> set[Address]:
+    """Return the objects that cannot be defined without running another role's function as a superuser."""
+    return set(copy.execute(_SUPERUSERS_OBJECTS_WITH_CODE))
+
+
 def _fetch_encoded(copy: Session, query: str) -> list[tuple[bytes, bytes, bytes]]:
     columns = ", ".join(f"convert_to(coalesce({name}, ''), getdatabaseencoding())" for name in "abc")
     return copy.execute(f"select {columns} from ({query}) as rows (a, b, c)").fetchall()
-
-
-def _join_quoted_lines(dump: Iterator[bytes]) -> Iterator[bytes]:
-    """Yield lines that begin and end outside quotes, so that no name or function body can pose as a header."""
-    closing = None
-    lines = []
-    for line in dump:
-        lines.append(line)
-        position = len(line) if closing is None and line.startswith(b"--") else 0
-        while found := (closing or _QUOTE).search(line, position):
-            closing = None if closing else re.compile(re.escape(found[0]))
-            position = found.end()
-        if closing is None:
-            yield b"".join(lines)
-            lines = []
-    yield b"".join(lines)

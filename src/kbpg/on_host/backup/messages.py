@@ -403,6 +403,9 @@ class Loaded:
 
     `dependencies` were restored into that schema too. `missing` describes what did not come back. An older
     agent restores no `large_objects` with a table, and does not count them.
+
+    `put_back` are the statements that return a dropped table or schema to its place, with one character for each
+    byte in the database's encoding; None from an older agent. They refresh the materialized views in `refreshed`.
     """
 
     target: str
@@ -411,6 +414,8 @@ class Loaded:
     large_objects: int | None = None
     dependencies: list[str] = field(default_factory=list)
     missing: list[str] = field(default_factory=list)
+    put_back: list[str] | None = None
+    refreshed: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True)

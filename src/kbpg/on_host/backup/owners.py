@@ -13,7 +13,7 @@ from kbpg.on_host.backup.instance import Session
 from kbpg.on_host.protocol import AgentError
 
 SETUP = """
-set search_path = pg_catalog, pg_temp;
+set local search_path = pg_catalog, pg_temp;
 create temporary sequence kbpg_executions;
 create temporary table kbpg_gates (owner regrole primary key, gate regclass);
 create function pg_temp.kbpg_execute() returns bigint language plpgsql as $$
@@ -45,7 +45,10 @@ begin
   if needs is not null then
     foreach need slice 1 in array needs loop
       continue when need[2] = 'schema' and to_regnamespace(need[3]) is null;
-      execute format('select has_%s_privilege($1, $2, $3)', replace(need[2], 'foreign ', '')) into held
+      continue when need[2] = 'table' and to_regclass(need[3]) is null;
+      -- Revoking a privilege on a table would also revoke it on its columns
+      execute format('select has_%s_privilege($1, $2, $3)',
+          case need[2] when 'table' then 'any_column' when 'foreign server' then 'server' else need[2] end) into held
         using role::oid, case when need[2] in ('table', 'function') then need[3] else (parse_ident(need[3]))[1] end,
           need[1];
       continue when held;
@@ -62,6 +65,15 @@ begin
   execute revokes;
 end $$;
 """
+RUN_AS = b"call pg_temp.kbpg_run_as("
+TEARDOWN = """
+drop function pg_temp.kbpg_indexed cascade;
+drop routine pg_temp.kbpg_execute, pg_temp.kbpg_run_as;
+do $$ begin
+  execute concat('drop table pg_temp.kbpg_gates', (select string_agg(', ' || gate, '') from pg_temp.kbpg_gates));
+end $$;
+drop sequence pg_temp.kbpg_executions;
+"""
 # Of the relations in `selected`, those in a hierarchy with several owners, which only a superuser can assemble
 SHARED_HIERARCHIES = """
 link as (
@@ -73,13 +85,14 @@ shared (id) as (
    join (select inhrelid, inhparent from link union all select inhparent, inhrelid from link) pair (id, other)
      using (id))
 """
-_SUPERUSERS_TABLES_WITH_CODE = f"""
-with recursive selected as (select * from pg_class where oid = any(%s::oid[])), {SHARED_HIERARCHIES},
+# The objects that use a function whose `author` is no superuser
+CALLING_OBJECTS = """
 used (class, id, user_class, user_id) as (
   select refclassid, refobjid, classid, objid from pg_depend
   union all select tableoid, oid, 'pg_type'::regclass, contypid from pg_constraint where contypid <> 0
   union all select tableoid, oid, 'pg_class'::regclass, conrelid from pg_constraint where contype = 'c'
   union all select 'pg_class'::regclass, indexrelid, 'pg_class'::regclass, indrelid from pg_index
+  union all select 'pg_class'::regclass, inhrelid, 'pg_class'::regclass, inhparent from pg_inherits
   union all select 'pg_class'::regclass, typrelid, tableoid, oid from pg_type where typrelid <> 0
   union all select tableoid, oid, 'pg_class'::regclass, ev_class from pg_rewrite where rulename = '_RETURN'
   union all select pg_attrdef.tableoid, oid, 'pg_class'::regclass, adrelid
@@ -88,6 +101,10 @@ calling (class, id, author) as (
   select pg_proc.tableoid, pg_proc.oid, proowner from pg_proc join pg_roles on pg_roles.oid = proowner
   where not rolsuper
   union select user_class, user_id, author from calling join used using (class, id))
+"""
+_SUPERUSERS_TABLES_WITH_CODE = f"""
+with recursive selected as (select * from pg_class where oid = any(%s::oid[])), {SHARED_HIERARCHIES},
+{CALLING_OBJECTS}
 select selected.oid::regclass::text, min(author)::regrole::text
 from calling join selected on class = 'pg_class'::regclass and id = selected.oid
  join pg_roles on pg_roles.oid = relowner

@@ -12,7 +12,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import IO, cast
 
-from kbpg.on_host.backup import cluster, dependencies, host, large_objects, owners
+from kbpg.on_host.backup import cluster, dependencies, host, large_objects, owners, put_back
+from kbpg.on_host.backup.dependencies import PG_CLASS, Address
 from kbpg.on_host.backup.dump_filter import DumpFilter
 from kbpg.on_host.backup.instance import (
     Instance,
@@ -29,7 +30,7 @@ from kbpg.on_host.backup.messages import Loaded, Selection
 from kbpg.on_host.protocol import AgentError
 
 _REPORT_FILE = "partial-restore.json"
-"""In the copy: what was added to the selection and removed from it, for a load that is repeated."""
+"""In the copy: the fields of `Loaded` that are known before the load, which may be repeated."""
 _FAILED_FUNCTION = re.compile(r'SQL function (?!pg_temp|kbpg_)("[^"]+"|[^(]+)')
 """In an error's context, where PL/pgSQL functions have their arguments."""
 _FAMILY = """
@@ -40,7 +41,7 @@ select id from family
 _MOVE_TABLE = """
 declare each record;
 begin
-  -- The table's owner can read it there and move it back
+  -- The table's owner can read it there
   execute format('create schema %I authorization %I', {target},
     (select pg_get_userbyid(relowner) from pg_class where oid = {table}::regclass));
   for each in select id::regclass::text as name from ({family}) family
@@ -48,6 +49,18 @@ begin
     execute format('alter table %s set schema %I', each.name, {target});
   end loop;
 end
+"""
+# pg_dump has no rows for a materialized view, only a REFRESH. So in the disposable copy, it becomes a table
+_MATERIALIZED_VIEW_TO_TABLE = """
+with changed as (
+  update pg_class set relkind = 'r', relhasrules = false, relispopulated = true
+  where oid = %s and relkind = 'm' returning oid),
+rule as (delete from pg_rewrite where ev_class in (table changed) returning tableoid, oid)
+delete from pg_depend where (classid, objid) in (table rule)
+"""
+_REFRESHED_BY_LOAD = """
+select format('the rows of materialized view %%I, which was refreshed instead; --table restores them', relname)
+from pg_class where relnamespace = quote_ident(%s)::regnamespace and relkind = 'm' and relispopulated order by 1
 """
 _MOVE_SCHEMA = """
 declare each record;
@@ -63,11 +76,11 @@ begin
 end
 """
 # Drop references to objects outside the schema: they would fail, or change live tables.
-# Each query returns a statement, the role that must run it, and what the user then misses.
+# Each query returns a statement, and the role that must run it.
 _ISOLATE = (
     # A partition cannot be detached while a foreign key refers to it
     """
-select format('alter table %s drop constraint %I', conrelid::regclass, conname), null, null
+select format('alter table %s drop constraint %I', conrelid::regclass, conname), null
 from pg_constraint join pg_class referred on referred.oid = confrelid
 where contype = 'f' and connamespace <> {target}::regnamespace and conparentid = 0 and relkind = 'p'
 """,
@@ -75,30 +88,25 @@ where contype = 'f' and connamespace <> {target}::regnamespace and conparentid =
     """
 select format(case when child.relispartition then 'alter table %s detach partition %s'
     else 'alter table %2$s no inherit %1$s' end, inhparent::regclass, inhrelid::regclass),
-  case when child.relispartition then parent.relowner::regrole::text end,
-  format('the link of %I to its parent %s', child.relname, inhparent::regclass)
-    || coalesce(': ' || pg_get_expr(child.relpartbound, 0), '')
+  case when child.relispartition then parent.relowner::regrole::text end
 from pg_inherits join pg_class child on child.oid = inhrelid join pg_class parent on parent.oid = inhparent
 where child.relnamespace = {target}::regnamespace and parent.relnamespace <> {target}::regnamespace
   and parent.relkind not in ('i', 'I')
 """,
     """
-select format('alter table %s drop constraint %I', conrelid::regclass, conname), null,
-  format('constraint %I on %s: %s', conname, conrelid::regclass, pg_get_constraintdef(pg_constraint.oid))
+select format('alter table %s drop constraint %I', conrelid::regclass, conname), null
 from pg_constraint join pg_class referred on referred.oid = confrelid
 where contype = 'f' and connamespace = {target}::regnamespace and conparentid = 0
   and referred.relnamespace <> {target}::regnamespace
 """,
     """
-select format('drop trigger %I on %s', tgname, tgrelid::regclass), null,
-  format('trigger %I: %s', tgname, pg_get_triggerdef(pg_trigger.oid))
+select format('drop trigger %I on %s', tgname, tgrelid::regclass), null
 from pg_trigger join pg_class on pg_class.oid = tgrelid join pg_proc on pg_proc.oid = tgfoid
 where relnamespace = {target}::regnamespace and not tgisinternal and tgparentid = 0
   and pronamespace not in ({target}::regnamespace, 'pg_catalog'::regnamespace)
 """,
     """
-select distinct format('drop rule %I on %s', rulename, ev_class::regclass), null,
-  format('rule %I on %s', rulename, ev_class::regclass)
+select distinct format('drop rule %I on %s', rulename, ev_class::regclass), null
 from pg_rewrite join pg_class on pg_class.oid = ev_class
  join pg_depend on classid = 'pg_rewrite'::regclass and objid = pg_rewrite.oid
 where relnamespace = {target}::regnamespace and rulename <> '_RETURN'
@@ -173,31 +181,65 @@ def rename_selection_in_copy(copy: Instance, selection: Selection, primary: str)
         statement = f"alter database {quote_ident(database)} rename to {quote_ident(target)}"
         copy.execute(statement, "template1" if database == "postgres" else "postgres")
         return
+    with _sessions(copy, primary, database) as (source, live):
+        root = _find_root(source, selection.part)
+        # A trial shows what will be loaded. The rest is planned under the original names
+        with source.transaction(force_rollback=True):
+            _rename(source, live, selection, root)
+            renamed = put_back.RenamedSchema.read(source, target)
+        plan = _plan_put_back(copy, source, selection, put_back.Planner(source, live, root, renamed))
+        with source.transaction():
+            added = _rename(source, live, selection, root)
+            report = {
+                "dependencies": added,
+                "missing": plan.missing + [text for (text,) in source.execute(_REFRESHED_BY_LOAD, [target])],
+                "put_back": [statement.strip().decode("latin-1") for statement in plan.statements],
+                "refreshed": plan.refreshed,
+            }
+            host.write_durably(copy.path / _REPORT_FILE, json.dumps(report).encode())
+
+
+def _find_root(source: Session, part: str) -> Address:
+    if "." in part:
+        return PG_CLASS, source.execute("select %s::regclass::oid", [part]).fetchall()[0][0]
+    return dependencies.schema_address(source, part)
+
+
+def _rename(source: Session, live: Session, selection: Selection, root: Address) -> list[str]:
+    """Return the dependencies that were added to the selection."""
+    target = quote_literal(selection.target)
     part = quote_literal(selection.part)
     block = _MOVE_TABLE if "." in selection.part else _MOVE_SCHEMA
-    move = block.format(
-        target=quote_literal(target), table=part, schema=part, family=_FAMILY.format(table=part)
-    )
-    with _sessions(copy, primary, database) as (source, live), source.transaction():
-        source.execute(f"do {quote_literal(move)}")
-        missing = dependencies.find_dropped_users(source, live, target) + _isolate(source, target)
-        report = {"missing": missing, "dependencies": dependencies.move_into_schema(source, live, target)}
-        host.write_durably(copy.path / _REPORT_FILE, json.dumps(report).encode())
-
-
-def _isolate(source: Session, schema: str) -> list[str]:
-    """Return what was removed."""
-    removed = []
+    move = block.format(target=target, table=part, schema=part, family=_FAMILY.format(table=part))
+    source.execute(f"do {quote_literal(move)}")
+    if root[0] == PG_CLASS:
+        source.execute(_MATERIALIZED_VIEW_TO_TABLE, [root[1]])
     source.execute(owners.SETUP)
     for query in _ISOLATE:
-        for statement, role, description in source.execute(query.format(target=quote_literal(schema))):
+        for statement, role in source.execute(query.format(target=target)):
             if role:
                 owners.run_as(source, role, statement)
             else:
                 source.execute(statement)
-            if description:
-                removed.append(description)
-    return removed
+    return dependencies.move_into_schema(source, live, selection.target)
+
+
+def _plan_put_back(
+    copy: Instance, source: Session, selection: Selection, planner: put_back.Planner
+) -> put_back.PutBack:
+    if not planner.was_dropped():
+        return planner.without_statements()
+    # Unlike --schema-only, these sections include REFRESH MATERIALIZED VIEW
+    options = ["--verbose", "--section=pre-data", "--section=post-data", "--no-blobs", "--no-subscriptions"]
+    argv = ["pg_dump", *options, copy.conninfo(selection.database)]
+    dump = subprocess.run(argv, env=dump_environment(), capture_output=True, check=False)
+    if dump.returncode:  # such as for more tables than the lock table holds; the rows matter more
+        error = first_error(dump.stderr.decode(errors="replace").partition("pg_dump: error: ")[2])
+        missing = planner.without_statements().missing
+        return put_back.PutBack(
+            [*missing, f"the transaction that puts it back, because pg_dump failed: {error}"]
+        )
+    return planner.plan(dump.stdout, DumpFilter(source, "", _original_schema(source, selection.part)))
 
 
 def load_selection_into_primary(copy: Instance, selection: Selection, primary: str) -> Loaded:
@@ -208,7 +250,7 @@ def load_selection_into_primary(copy: Instance, selection: Selection, primary: s
         report = json.loads(file.read_bytes()) if file.exists() else {}  # an older agent wrote none
         loaded = _load(copy, primary, selection.database, target, selection.part)
         missing = loaded.missing + report.get("missing", [])
-        return replace(loaded, dependencies=report.get("dependencies", []), missing=missing)
+        return replace(loaded, **{**report, "missing": missing})
     name = f"{quote_literal(target)}::name"
     if _execute_on_primary(primary, "postgres", f"select 1 from pg_database where datname = {name}"):  # noqa: S608
         raise AgentError(f"there is a database {target} already; if an interrupted restore left it, drop it")

@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from kbpg.capabilities.backup.cli.backup import progress_callback
+from kbpg.capabilities.backup.cli.put_back import format_transaction
 from kbpg.capabilities.backup.cli.recovery_target import RepositoryTime, parse_repository_time, parse_target
 from kbpg.capabilities.backup.operations import backups, delayed_replica, restore, restore_copy, restore_undo
 from kbpg.capabilities.backup.operations.restore import CutoverResult
@@ -29,6 +30,7 @@ from kbpg.cli.session import read_context
 from kbpg.cli.session_setup import open_command
 from kbpg.cli.single_copy import format_single_copy_warning
 from kbpg.common.errors import ConnectionLost, KbpgError, Refused, UsageError
+from kbpg.common.local import format_kbpg_command
 from kbpg.common.text import escape_unprintable
 from kbpg.credentials.model import all_secrets
 from kbpg.engine.context import Context
@@ -37,7 +39,7 @@ from kbpg.engine.needs import Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
 from kbpg.inventory.load import load
 from kbpg.on_host.backup.planner import Target
-from kbpg.services.compat_backup_agent import NO_LARGE_OBJECTS_WARNING
+from kbpg.services.compat_backup_agent import NO_LARGE_OBJECTS_WARNING, NO_TRANSACTION_WARNING
 from kbpg.services.layout import repository_path
 from kbpg.steps.resources.ownership import repair_service_file_owners
 
@@ -383,12 +385,17 @@ def _load_partial_restore(
     rows = loaded.rows
     if part and loaded.large_objects is None:
         console.log_line(NO_LARGE_OBJECTS_WARNING, Style.WARNING)
+    if part and loaded.put_back is None:
+        console.log_line(NO_TRANSACTION_WARNING, Style.WARNING)
+    transaction = format_transaction(loaded.put_back, options.mask_secrets) if loaded.put_back else None
     if options.json:
         names = {"database": database if part else target, "schema": target if part else None}
         related = {
             "large_objects": loaded.large_objects,
             "dependencies": loaded.dependencies,
             "missing": loaded.missing,
+            "transaction": transaction,
+            "refreshed": loaded.refreshed,
         }
         console.print_json({**names, "rows": rows, **related, **_restored_copy_to_json(copy)})
         return
@@ -401,13 +408,17 @@ def _load_partial_restore(
         Line(f"also restored there, because it was dropped or changed: {escape_unprintable(each)}")
         for each in loaded.dependencies
     ]
-    if loaded.dependencies:
+    if loaded.dependencies and not transaction:
         warning = "DROP SCHEMA with CASCADE also drops the columns that use these, even in a table moved back"
         lines.append(Line(warning, Style.WARNING))
     lines += [Line(f"not restored: {escape_unprintable(each)}", Style.WARNING) for each in loaded.missing]
-    if "." in part:
-        schema, _, name = part.partition(".")
-        lines.append(Line(f"to move it back: alter table {target}.{name} set schema {schema}", Style.HINT))
+    lines += [
+        Line(f"the transaction refreshes {escape_unprintable(each)} from the live tables", Style.WARNING)
+        for each in loaded.refreshed
+    ]
+    if transaction:
+        psql = format_kbpg_command(options.inventory_path, "psql", "--", "-d", database)
+        lines += [Line(f"to put it back, run this transaction in {psql}", Style.HINT), Line(transaction)]
     console.print_result(lines)
 
 
