@@ -70,7 +70,7 @@ alter table items add foreign key (id) references items;
     ("kind", "part"), [("table", "owner_code.items"), ("table", "owner_code.early"), ("schema", "owner_code")]
 )
 def test_the_printed_transaction(app, bring, kind, part):
-    app.both(AS_OWNER + owner_code.SCHEMA + DEFINITIONS + AROUND + owner_code.FORCE_POLICY)
+    app.both(AS_OWNER + owner_code.SCHEMA + DEFINITIONS + AROUND)
     app.ask(app.living, f"drop {kind} {part} cascade")
     with no_superuser_calls(app):
         put_back(app, bring(part))
@@ -78,16 +78,16 @@ def test_the_printed_transaction(app, bring, kind, part):
 
 
 @pytest.mark.parametrize(
-    ("table", "owned", "missing"),
+    ("table", "owned", "role", "missing"),
     [
-        ("items", "listing", "materialized view owner_code.listing"),
-        ("items", "constant", "view owner_code.constant"),
-        ("items", "notes", "table constraint notes_n_fkey on owner_code.notes"),
-        ("early", "events", "the link of owner_code.early to its parent owner_code.events"),
+        ("items", "listing", "admin", "materialized view owner_code.listing"),
+        ("items", "constant", "admin", "view owner_code.constant"),
+        ("items", "notes", "admin", "table constraint notes_n_fkey on owner_code.notes"),
+        ("early", "events", "reader", "the link of owner_code.early to its parent owner_code.events"),
     ],
 )
-def test_the_printed_transaction_leaves_out_a_superusers_objects(app, bring, table, owned, missing):
-    change = f"reset role; alter table {owned} owner to admin"
+def test_the_transaction_leaves_out_what_only_a_superuser_could_run(app, bring, table, owned, role, missing):
+    change = f"reset role; alter table {owned} owner to {role}"
     app.both(AS_OWNER + owner_code.SCHEMA + DEFINITIONS + AROUND + change)
     app.ask(app.living, f"drop table owner_code.{table} cascade")
     with no_superuser_calls(app):
@@ -142,6 +142,12 @@ def test_a_table_that_only_a_superuser_could_load_is_refused_with_a_remedy(app, 
         (remedy,) = shlex.split(str(refused.value).partition("--show")[2])
         app.ask(app.copy, remedy)
         assert bring("").rows == 4
+
+
+def test_a_partition_of_a_superusers_table_is_refused(app, bring):
+    app.both(f"{AS_OWNER} {owner_code.SCHEMA} {DEFINITIONS} reset role; alter table events owner to admin")
+    with no_superuser_calls(app), pytest.raises(AgentError, match="would run a function of owner"):
+        bring("owner_code.early")
 
 
 def test_rows_are_routed_by_the_new_hash_of_their_enum(app, bring):

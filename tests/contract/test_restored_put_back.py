@@ -9,6 +9,7 @@ from tests.contract.partial_restore import TARGET, put_back, run_transaction
 from tests.fakes.shop_schema import random_schema
 
 from kbpg.capabilities.backup.cli.put_back import format_transaction
+from kbpg.common.secret import mask_sql_passwords
 
 AS_OWNER = "grant create on database app to owner; grant create on schema public to owner; set role owner;"
 
@@ -75,6 +76,30 @@ reset role;
 def test_a_table_with_foreign_keys_a_trigger_and_a_view(app, bring, more):
     app.both(ORDERS + more)
     assert_round_trip(app, bring, "drop table orders cascade", "public.orders")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "\\! echo no",
+        "$sql$; $put_back$; \\q",
+        "a$sql",
+        "'\\'\n\\q\n\t:USER \r\x1b[2J \n",
+        "password 'x'",
+        "password ",
+    ],
+)
+def test_psql_interprets_nothing_in_a_statement_and_masking_changes_nothing(app, text):
+    statement = f"create table said as select $x${text}$x$::text as text -- {text.splitlines()[0]}"
+    printed = format_transaction([statement], mask_sql_passwords)
+    assert mask_sql_passwords(printed) == printed
+    assert all(
+        line.isascii() and line.isprintable() and line == line.rstrip() for line in printed.split("\n")
+    )
+    assert app.ask(app.living, printed) == ""
+    assert (
+        app.ask(app.living, "select encode(convert_to(text, 'utf8'), 'hex') from said") == text.encode().hex()
+    )
 
 
 def test_names_in_another_encoding(app, bring):

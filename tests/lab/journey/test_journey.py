@@ -240,7 +240,10 @@ def test_table_restore(cluster: Lab) -> None:
     execute(cluster, "drop table public.orders")
     restored = kbpg(cluster, "restore", "--to", target, "--table", "public.orders")
     assert restored["rows"] == len(ORDERS)
-    execute(cluster, f"alter table {restored['schema']}.orders set schema public")
+    ran = cluster.kbpg(
+        "psql", "-c", restored["transaction"], "-c", f"drop schema {restored['schema']} cascade"
+    )
+    assert (ran.code, ran.out.split()) == (0, ["DO", "DROP", "SCHEMA"]), ran.output
     assert orders(cluster) == ORDERS
 
 

@@ -1,9 +1,14 @@
 """A restored table or database has exactly the commits up to its target, and its copy affects nothing else."""
 
+import shlex
+import subprocess
+
 import pytest
 from psycopg.conninfo import make_conninfo
 from tests.fakes import owner_code
+from tests.fakes.shop_schema import random_schema
 from tests.lab.backups import unique, until
+from tests.lab.harness import ENVIRONMENT, KBPG
 
 pytestmark = pytest.mark.layout("backup")
 
@@ -50,11 +55,49 @@ def test_an_applications_table_comes_back_with_its_types_and_large_objects(clust
 
     assert (restored["rows"], restored["large_objects"]) == (3, 3)
     assert "type owner_code.mood" in restored["dependencies"]
-    assert "view owner_code.listed" in restored["missing"]
+    assert "CREATE VIEW owner_code.listed" in restored["transaction"]
     with cluster.connect(cluster.proxy, 5432) as application:
         query = f"select lo_get(body), lo_unlink(body) from {restored['schema']}.items"  # noqa: S608
         assert application.execute(query).fetchall() == [(b"text", 1)] * 3
         application.execute(f"drop schema {restored['schema']} cascade")
+
+
+@pytest.mark.keeps_cluster
+def test_the_printed_transaction_puts_a_dropped_table_back(cluster):
+    """With this seed, t2 is partitioned, and has foreign keys in both directions."""
+    database = unique("shop")
+    owner = unique("owner")
+    cluster.sql(f"create role {owner}")
+    cluster.sql(f"create database {database} owner {owner}")
+    cluster.sql(f"set role {owner}; {random_schema(1, 'pg_monitor')[0]}", database)
+
+    def dump():
+        command = f"docker exec patroni pg_dump -U kb_admin {database}"
+        return [
+            line for line in cluster.sh(cluster.leader(), command).splitlines() if "restrict " not in line
+        ]
+
+    before = dump()
+    target = cluster.now()
+    cluster.sql("drop table shop.t2 cascade", database)
+
+    restored = cluster.kbpg("restore", "--to", target, "--database", database, "--table", "shop.t2")
+
+    assert restored.code == 0, restored.output
+    assert "not restored" not in restored.out
+    hint, _, transaction = restored.out.partition("to put it back, run this transaction in ")[2].partition(
+        "\n"
+    )
+    psql = [*KBPG, *shlex.split(hint)[1:]]
+    ran = subprocess.run(
+        psql, input=transaction, env=ENVIRONMENT, capture_output=True, text=True, check=False, timeout=120
+    )
+    assert ran.stdout.split() == ["DO"], ran.stderr
+    schema = cluster.sql("select nspname from pg_namespace where nspname like 'restored%'", database)
+    cluster.sql(f"drop schema {schema} cascade", database)
+    assert dump() == before
+    cluster.sql(f"drop database {database} with (force)")
+    cluster.sql(f"drop role {owner}")
 
 
 @pytest.mark.keeps_cluster

@@ -1,5 +1,6 @@
 """The arguments of `kbpg restore`: recovery targets, and what is refused before any host is contacted."""
 
+import json
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -179,4 +180,33 @@ def test_a_table_restore_prints_what_came_with_it_and_what_did_not(
     loaded = Loaded("restored", 1, 5)  # from an older agent
     with Console(mask=str) as console:
         _load_partial_restore(Options(capabilities=CAPABILITIES), console, Mock(), Mock(), request)
-    assert "restored no large objects" in capsys.readouterr().err
+    warnings = capsys.readouterr().err
+    assert "restored no large objects" in warnings
+    assert "wrote no transaction" in warnings
+
+
+def test_the_transaction_is_printed_unchanged_on_a_terminal_and_in_json(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    statement = f"create view v as select '[bold]:smile:', {'1 + ' * 99}1;"
+    loaded = Loaded("restored", 1, 5, 0, put_back=[statement], refreshed=["public.totals"])
+    monkeypatch.setattr(restore_copy, "load_partial_restore", lambda *_: loaded)
+    monkeypatch.setattr(restore_copy, "discard_copy", Mock())
+    monkeypatch.setattr(delayed_replica, "resume_replay", Mock())
+    monkeypatch.setattr("kbpg.capabilities.backup.cli.restore._restored_copy_to_json", lambda _: {})
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.delenv("NO_COLOR", raising=False)
+    request = restore_copy.CopyRequest("latest", Target(), "shop", "public.orders")
+
+    def output(*, as_json: bool) -> str:
+        with Console(mask=str) as console:
+            options = Options(capabilities=CAPABILITIES, json=as_json)
+            _load_partial_restore(options, console, Mock(), Mock(), request)
+        return capsys.readouterr().out
+
+    transaction = json.loads(output(as_json=True))["transaction"]
+    assert statement in transaction
+    printed = output(as_json=False)
+    assert printed.endswith(f"psql -- -d shop\x1b[0m\n{transaction}\n")
+    assert "refreshes public.totals" in printed

@@ -38,6 +38,11 @@ with recursive family as (
   select {table}::regclass::oid as id union select inhrelid from pg_inherits join family on inhparent = id)
 select id from family
 """
+# Their owner would detach a selected partition
+_SUPERUSERS_PARENTS = """
+select inhparent from pg_inherits join pg_class on pg_class.oid = inhparent join pg_roles on pg_roles.oid = relowner
+where inhrelid = any(%s::oid[]) and relkind = 'p' and rolsuper
+"""
 _MOVE_TABLE = """
 declare each record;
 begin
@@ -155,7 +160,8 @@ def _selected_relations(source: Session, part: str) -> list[int]:
     else:
         schemas = "select oid from pg_namespace where %s::name in ('', nspname)"
         rows = source.execute(f"select oid from pg_class where relnamespace in ({schemas})", [part])  # noqa: S608
-    return [oid for (oid,) in rows]
+    selected = [oid for (oid,) in rows]
+    return selected + [oid for (oid,) in source.execute(_SUPERUSERS_PARENTS, [selected])]
 
 
 def check_selection_can_be_loaded(copy: Instance, selection: Selection, primary: str) -> None:

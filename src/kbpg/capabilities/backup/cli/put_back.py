@@ -21,11 +21,13 @@ def format_transaction(statements: Sequence[str], mask: Mask) -> str:
 
 
 def _quote(statement: str, mask: Mask) -> str:
-    if mask(statement) != statement:  # masking would change it
-        return f"E'{_ANY.sub(_escape, statement)}'"
+    literal = _dollar_quote(statement, "sql")
     if _UNSAFE.search(statement):
-        return f"E'{_UNSAFE.sub(_escape, statement.replace('\\', '\\\\').replace("'", "''"))}'"
-    return _dollar_quote(statement, "sql")
+        doubled = statement.replace("\\", "\\\\").replace("'", "''")
+        literal = f"E'{_UNSAFE.sub(_escape, doubled)}'"
+    if any(mask(text) != text for text in (statement, literal)):  # masking would change what it does
+        literal = f"E'{_ANY.sub(_escape, statement)}'"
+    return literal
 
 
 def _escape(found: re.Match[str]) -> str:
