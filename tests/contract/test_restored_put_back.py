@@ -1,6 +1,6 @@
 """The printed transaction returns the database to what it was before a table or schema was dropped."""
 
-# ruff: noqa: S608
+# ruff: noqa: S311, S608
 
 import random
 

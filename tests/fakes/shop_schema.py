@@ -1,6 +1,6 @@
 """A random schema `shop`, with data. Run it as a role that may create a schema."""
 
-# ruff: noqa: S608
+# ruff: noqa: S311, S608
 
 import random
 

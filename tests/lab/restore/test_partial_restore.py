@@ -72,7 +72,7 @@ def test_the_printed_transaction_puts_a_dropped_table_back(cluster):
     cluster.sql(f"set role {owner}; {random_schema(1, 'pg_monitor')[0]}", database)
 
     def dump():
-        command = f"docker exec patroni pg_dump -U kb_admin {database}"
+        command = f"docker exec -u 999 patroni pg_dump -h /var/run/postgresql -U kb_admin {database}"
         return [
             line for line in cluster.sh(cluster.leader(), command).splitlines() if "restrict " not in line
         ]

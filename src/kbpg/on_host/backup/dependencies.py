@@ -46,7 +46,8 @@ select * from used where not exists (
   select from pg_depend where (classid, objid, objsubid) = (class, id, 0) and deptype in ('i', 'e'))
 except table part order by 1, 2
 """
-# The parts that ALTER … SET SCHEMA must move one by one, such as a range type's constructors. A table's sequences follow it
+# The parts that ALTER … SET SCHEMA must move one by one, such as a range type's constructors.
+# A table's sequences follow it
 _MEMBERS = f"""{_PARTS}
 select class, id from part join pg_depend on (classid, objid) = (class, id)
 where refclassid = 'pg_namespace'::regclass and not exists (

@@ -41,8 +41,10 @@ select inhrelid, inhparent, relispartition,
   case when relispartition then format('alter table %%s attach partition %%s %%s;',
     inhparent::regclass, inhrelid::regclass, pg_get_expr(relpartbound, 0))
   else format('alter table %%1$s inherit %%2$s;
-update pg_attribute set attislocal = false where attrelid = %%1$L::regclass and attinhcount > 0 and attname = any(%%3$L);
-update pg_constraint set conislocal = false where conrelid = %%1$L::regclass and coninhcount > 0 and conname = any(%%4$L);',
+update pg_attribute set attislocal = false
+  where attrelid = %%1$L::regclass and attinhcount > 0 and attname = any(%%3$L);
+update pg_constraint set conislocal = false
+  where conrelid = %%1$L::regclass and coninhcount > 0 and conname = any(%%4$L);',
     inhrelid::regclass, inhparent::regclass,
     array(select attname from pg_attribute where attrelid = inhrelid and not attislocal),
     array(select conname from pg_constraint where conrelid = inhrelid and not conislocal)) end
