@@ -67,11 +67,10 @@ end $$;
 """
 RUN_AS = b"call pg_temp.kbpg_run_as("
 TEARDOWN = """
-drop function pg_temp.kbpg_indexed cascade;
-drop routine pg_temp.kbpg_execute, pg_temp.kbpg_run_as;
 do $$ begin
   execute concat('drop table pg_temp.kbpg_gates', (select string_agg(', ' || gate, '') from pg_temp.kbpg_gates));
 end $$;
+drop routine pg_temp.kbpg_indexed, pg_temp.kbpg_execute, pg_temp.kbpg_run_as;
 drop sequence pg_temp.kbpg_executions;
 """
 # Of the relations in `selected`, those in a hierarchy with several owners, which only a superuser can assemble
