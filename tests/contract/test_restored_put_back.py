@@ -78,6 +78,14 @@ def test_a_table_with_foreign_keys_a_trigger_and_a_view(app, bring, more):
     assert_round_trip(app, bring, "drop table orders cascade", "public.orders")
 
 
+def test_a_schema_with_a_foreign_key_to_another_owners_table(app, bring):
+    app.both("""create schema shop; grant usage on schema shop to owner, reader;
+create table shop.keys (id int primary key); insert into shop.keys values (1);
+create table shop.items (key int references shop.keys); insert into shop.items values (1);
+alter table shop.keys owner to reader; alter table shop.items owner to owner""")
+    assert_round_trip(app, bring, "drop schema shop cascade", "shop")
+
+
 @pytest.mark.parametrize(
     "text",
     [

@@ -192,7 +192,13 @@ select format('class %s OID %s', tableoid, oid), null,
 from pg_namespace, aclexplode(nspacl)
 where privilege_type = 'USAGE' and current_setting('kbpg.schema') = '' group by 1
 """
-# A schema's dump has no privileges, which would let everyone execute its SECURITY DEFINER functions
+# A schema's dump has no privileges, but a foreign key is checked as the owner of the table that it refers to
+_GRANT_USAGE_TO_OWNERS = """
+select format('class %s OID %s', 'pg_namespace'::regclass::oid, relnamespace), null,
+  string_agg(distinct format('grant usage on schema %s to %s;', relnamespace::regnamespace, relowner::regrole), '')
+from selected where current_setting('kbpg.schema') <> '' group by 1
+"""
+# The lack of privileges would also let everyone execute its SECURITY DEFINER functions
 _REVOKE_DEFINER_FUNCTIONS = """
 select format('class %s OID %s', tableoid, oid), null,
   format('revoke all on routine %s from public;', oid::regprocedure)
@@ -200,7 +206,9 @@ from pg_proc where pronamespace in (table dumped) and prosecdef and current_sett
   and not has_function_privilege('public', oid, 'execute')
 """
 # By entry in the dump, the statements that follow its definition
-_PRIVILEGES = f"with {_SELECTED} {_GRANT_SCHEMA_USAGE} union all {_REVOKE_DEFINER_FUNCTIONS}"
+_PRIVILEGES = f"""
+with {_SELECTED} {_GRANT_SCHEMA_USAGE} union all {_GRANT_USAGE_TO_OWNERS} union all {_REVOKE_DEFINER_FUNCTIONS}
+"""
 
 
 @dataclass(frozen=True)
