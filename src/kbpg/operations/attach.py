@@ -29,7 +29,7 @@ file=$(mktemp /run/postgresql/kbpg-pass.XXXXXX) && cat >"$file" && printf %s "$f
 """  # noqa: S105
 _PSQL_WITH_PASSWORD_FILE_SCRIPT = """\
 file=$1; seconds=$2; shift 2
-(sleep "$seconds"; rm -f -- "$file") </dev/null >/dev/null 2>&1 &
+(trap '' HUP; sleep "$seconds"; rm -f -- "$file") </dev/null >/dev/null 2>&1 &
 PGPASSFILE=$file exec psql "$@"
 """  # noqa: S105
 
