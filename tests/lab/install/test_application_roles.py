@@ -97,7 +97,7 @@ def test_a_password_is_replaced_without_a_failed_request(cluster):
         second = uris_from(cluster, show_second)
         application.deploy(second)
         for number, uri in enumerate(second):
-            execute(uri, f"create table migrated_{number} ()")
+            execute(uri, f"create table migrated_{number} (n int)")
 
         rotated = run(cluster, "--yes", *shlex.split(rotate_first)[1:])
         application.await_requests()
