@@ -77,7 +77,7 @@ def test_older_cluster_keeps_its_schema_and_grants(cluster: RealCluster) -> None
 
 def test_previous_owner_can_still_create_tables(cluster: RealCluster) -> None:
     cluster.execute(OLDER + "alter database keybuzz owner to elsewhere")
-    cluster.execute("create table theirs (n int)", "elsewhere", "keybuzz")
+    cluster.execute("create table theirs (n int)\ngrant select on theirs to kb_app", "elsewhere", "keybuzz")
     assert cluster.apply()["database:keybuzz"] == ("owner: elsewhere → kb_app",)
     cluster.execute(
         "create schema more\ncreate table also_theirs (n int)\ndrop table theirs", "elsewhere", "keybuzz"
