@@ -151,7 +151,7 @@ need_test_programs() {
         done
     fi
     if ! command -v ssh > /dev/null 2>&1; then
-        say "installing an SSH client, which the tests of kbpg's ~/.ssh/config parser compare against"
+        say "installing an SSH client for the tests of ~/.ssh/config"
         apt_install openssh-client || say "could not install openssh-client: tests that run ssh will be skipped"
     fi
     if ! command -v shellcheck > /dev/null 2>&1; then

@@ -3,13 +3,16 @@
 import functools
 import importlib
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 import hypothesis
 import pytest
 from pytest_socket import socket_allow_hosts
+from tests.plugins.processes import ALLOWING_MARKERS
 
 from kbpg.common.version import kbpg_version
+from kbpg.engine.transport import ssh_config
 
 # An example's duration depends on the machine's load, so there is no deadline. Every run tries the same
 # examples, so that failures are reproducible; `--hypothesis-profile explore` searches for new ones
@@ -53,6 +56,15 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 def pytest_sessionstart() -> None:
     """Have kbpg cache its version now, because git is hidden from most tests."""
     kbpg_version()
+
+
+@pytest.fixture(autouse=True)
+def hidden_ssh_client(request: pytest.FixtureRequest) -> Iterator[None]:
+    """A test that may not start a process runs as on a machine without `ssh -G`."""
+    with pytest.MonkeyPatch.context() as patches:
+        if not any(map(request.node.get_closest_marker, ALLOWING_MARKERS)):
+            patches.setattr(ssh_config, "find_ssh_executable", lambda: None)
+        yield
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

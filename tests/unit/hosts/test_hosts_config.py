@@ -26,13 +26,8 @@ class Settings:
     jump_fingerprints: tuple[str, ...] = ()
 
 
-@pytest.fixture(params=["ssh -G", "own reader"])
-def home(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A home directory whose SSH configuration is parsed by OpenSSH, or by kbpg's fallback parser."""
-    if request.param == "own reader":
-        monkeypatch.setattr(ssh_config, "find_ssh_executable", lambda: None)
-    elif not ssh_config.find_ssh_executable():
-        pytest.skip("needs an SSH client (openssh-client)")
+@pytest.fixture
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.delenv("SSH_AUTH_SOCK", raising=False)
     (tmp_path / ".ssh").mkdir()
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -40,6 +35,8 @@ def home(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
 
 
 def config(home: Path, text: str) -> None:
+    if not ssh_config.find_ssh_executable():
+        pytest.skip("needs an SSH client (openssh-client)")
     path = home / ".ssh" / "config"
     path.write_text(text)
     path.chmod(0o600)  # ssh reads no file that others may write
@@ -53,7 +50,13 @@ def test_a_jump_host_has_its_own_fingerprints(home: Path) -> None:
     assert resolve_jump_host(target, "gate", Settings(fingerprints=("SHA256:host",))).pinned == ()
 
 
-def test_defaults_apply_without_ssh_config(home: Path) -> None:
+@pytest.mark.external
+@pytest.mark.parametrize("hides_ssh", [False, True])
+def test_defaults_apply_without_ssh_config(
+    home: Path, monkeypatch: pytest.MonkeyPatch, hides_ssh: bool
+) -> None:
+    if hides_ssh:
+        monkeypatch.setenv("PATH", str(home))
     (home / ".ssh" / "id_rsa").touch()
     target = resolve_ssh_target("db-1", "127.0.0.5", Settings())
     assert (target.host_and_port, target.user, target.key, target.jumps) == ("127.0.0.5:22", "root", None, ())
@@ -118,21 +121,37 @@ def test_negated_host_pattern_also_excludes_the_address(home: Path) -> None:
     assert (target.host_and_port, target.user) == ("127.0.0.5:7", "root")
 
 
-def test_user_defaults_to_root(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ssh_config, "find_ssh_executable", lambda: None)
-    for module in ("settings", "ssh_config"):
-        monkeypatch.setattr(f"kbpg.engine.transport.{module}.current_username", lambda: "ann")
-    config(home, "Host db-1\n User ann\nHost db-2\n ProxyJump gate\n")
+def test_ssh_config_needs_the_openssh_client(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(home))
+    (home / ".ssh" / "config").write_text("Host db-1\n HostName 127.0.0.9\n")
+    with pytest.raises(Unreachable, match=r"~/\.ssh/config needs OpenSSH's client, which is not installed"):
+        resolve_ssh_target("db-1", "127.0.0.5", Settings())
+
+
+@pytest.mark.external
+@pytest.mark.parametrize("pattern", ["db-1", "127.0.0.5"])
+def test_user_defaults_to_root(home: Path, monkeypatch: pytest.MonkeyPatch, pattern: str) -> None:
+    """`ssh -G` prints the local user both if it is configured and if no user is."""
+    evaluate = ssh_config.evaluate_with_openssh
+
+    def evaluate_as_ann(ssh: str, alias: str, given: Any, defaults: Any, sources: Any) -> Any:
+        return evaluate(ssh, alias, given, {"user": ["ann"], **defaults}, sources)
+
+    monkeypatch.setattr(ssh_config, "evaluate_with_openssh", evaluate_as_ann)
+    monkeypatch.setattr("kbpg.engine.transport.settings.current_username", lambda: "ann")
+    config(home, f"Host {pattern}\n User ann\nHost db-2\n ProxyJump gate\n")
     assert resolve_ssh_target("db-1", "127.0.0.5", Settings()).user == "ann"
     target = resolve_ssh_target("db-2", "127.0.0.6", Settings())
     assert (target.user, resolve_jump_host(target, "gate", Settings()).user) == ("root", "ann")
 
 
 @pytest.mark.external
-def test_match_exec_runs_only_for_the_host_name_and_address(home: Path) -> None:
-    config(home, f'Match exec "echo %h >>{home}/ran; true"\n Port 7\n')
+def test_match_exec_runs_once_for_each_name(home: Path) -> None:
+    config(home, f'User ops\nMatch exec "echo %h >>{home}/ran; true"\n Port 7\n')
     assert resolve_ssh_target("db-1", "127.0.0.5", Settings()).port == 7
-    assert set((home / "ran").read_text().split()) == {"db-1", "127.0.0.5"}
+    assert resolve_ssh_target("db-2", "127.0.0.6", Settings()).port == 7
+    names = sorted((home / "ran").read_text().split())
+    assert names == ["127.0.0.5", "127.0.0.6", "db-1", "db-2", "kbpg-nobody"]
 
 
 @pytest.mark.external

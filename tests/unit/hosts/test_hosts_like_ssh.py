@@ -2,7 +2,6 @@
 
 import os
 import pwd
-import re
 import subprocess
 from pathlib import Path
 
@@ -119,18 +118,3 @@ def test_target_matches_openssh(config: Path) -> None:
             of_kbpg()
     else:
         assert of_kbpg() == expected
-
-
-def test_builtin_parser_matches_openssh_or_reports_the_unsupported_option(
-    config: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    expected = of_ssh(config)
-    monkeypatch.setattr(ssh_config, "find_ssh_executable", lambda: None)
-    try:
-        found = of_kbpg()
-    except Unreachable as error:
-        reason = str(error)
-    else:
-        assert found == expected
-        return
-    assert re.search("line [0-9]: kbpg does not support (the option )?[`A-Z]", reason)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from kbpg.common.errors import Unreachable
 from kbpg.common.local import current_username, expand_tilde, home_directory
 from kbpg.engine.transport.settings import resolve_ssh_target
 from kbpg.inventory.hosts import Ssh
@@ -53,13 +54,12 @@ def test_ssh_files_in_the_home_directory_are_skipped_without_one() -> None:
 
 
 @pytest.mark.usefixtures("nobody")
-def test_ssh_config_is_used_with_a_home_but_no_user_name(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_ssh_config_needs_a_user_name(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
+    assert resolve_ssh_target("db-1", "127.0.0.5", SILENT).host == "127.0.0.5"
     (tmp_path / ".ssh").mkdir()
-    (tmp_path / ".ssh/config").write_text("Host db-1\n HostName 127.0.0.9\n IdentityFile ~/.ssh/%u\n")
-    target = resolve_ssh_target("db-1", "127.0.0.5", SILENT)
-    assert (target.host, target.more_keys) == ("127.0.0.9", (tmp_path / ".ssh" / str(os.getuid()),))
-    monkeypatch.setenv("LOGNAME", "somebody")
-    assert resolve_ssh_target("db-1", "127.0.0.5", SILENT).more_keys == (tmp_path / ".ssh" / "somebody",)
+    (tmp_path / ".ssh/config").write_text("Host db-1\n HostName 127.0.0.9\n")
+    with pytest.raises(
+        Unreachable, match=f"needs OpenSSH's client, which cannot run as .* uid {os.getuid()}"
+    ):
+        resolve_ssh_target("db-1", "127.0.0.5", SILENT)

@@ -10,6 +10,7 @@ import fcntl
 import hashlib
 import hmac
 import os
+import re
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -22,7 +23,6 @@ from paramiko.pkey import UnknownKeyType
 from kbpg.common.errors import HostKeyError, describe_os_error
 from kbpg.common.prompts import YesNoPrompt
 from kbpg.engine.transport.settings import Target
-from kbpg.engine.transport.ssh_config import matches_patterns
 
 # --- Host certificates (PROTOCOL.certkeys in the OpenSSH sources) ---
 
@@ -203,7 +203,7 @@ def _read_matching_entries(path: Path, names: Sequence[str]) -> Iterator[KnownHo
 def _matches_host_patterns(patterns: str, name: str) -> bool:
     if patterns.startswith("|1|"):
         return _hash_matches(patterns, name)
-    return matches_patterns(name, patterns.lower().split(","))
+    return _matches_patterns(name, patterns.lower().split(","))
 
 
 def _hash_matches(hashed: str, name: str) -> bool:
@@ -328,3 +328,18 @@ def _append_to_known_hosts(key: HostKey, host: str, name: str, path: Path) -> No
             file.write(f"{before}{name} {key.kind} {key.base64_key}\n".encode())
     except OSError as exc:
         raise HostKeyError(host, f"could not save the host key in {path}: {exc.strerror}") from exc
+
+
+def _matches_patterns(text: str, patterns: Sequence[str]) -> bool:
+    """Return whether a pattern matches `text` and no negated (!) pattern does: ssh_config(5), PATTERNS."""
+    found = False
+    for pattern in patterns:
+        parts = (
+            re.escape(sign) if sign not in "*?" else {"*": ".*", "?": "."}[sign]
+            for sign in pattern.lstrip("!")
+        )
+        if re.fullmatch("".join(parts), text, re.DOTALL):
+            if pattern.startswith("!"):
+                return False
+            found = True
+    return found

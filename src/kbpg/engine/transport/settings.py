@@ -2,9 +2,9 @@
 
 import getopt
 import os
+import re
 import shlex
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
@@ -59,7 +59,6 @@ class NullRecorder:
 
 
 # --- Resolving connection targets ---
-# `ssh -G` evaluates OpenSSH's configuration. If ssh is not installed, kbpg parses the files itself (`ssh_config.py`).
 
 
 SYSTEM_KNOWN_HOSTS = Path("/etc/ssh/ssh_known_hosts")
@@ -70,6 +69,7 @@ _UNSET_MARKER = "kbpg-default"
 """A placeholder that is appended to each list of files. If it is the only entry, the configuration names no file."""
 _KNOWN_HOSTS_OPTIONS = ("userknownhostsfile", "globalknownhostsfile")
 _UNSET_DEFAULTS: SshOptions = {option: [_UNSET_MARKER] for option in ("identityfile", *_KNOWN_HOSTS_OPTIONS)}
+_ROOT_LOGIN: SshOptions = {"user": ["root"]}
 _CONNECTION_OPTIONS = (
     *("port", "user", "hostkeyalias", "identitiesonly", "identityagent", "proxycommand", "proxyjump"),
     *("identityfile", "certificatefile", *_KNOWN_HOSTS_OPTIONS),
@@ -81,6 +81,14 @@ _UNLISTED_HOST = "kbpg-nobody"
 """A host name that only wildcard blocks of a configuration match."""
 _MAX_JUMP_HOSTS = 8
 """Maximum length of a chain of jump hosts."""
+
+
+@dataclass
+class _SshUnavailable(Exception):
+    """The user has a configuration, and there is no `ssh -G` to evaluate it."""
+
+    reason: str
+    remedy: str
 
 
 @dataclass(frozen=True)
@@ -201,8 +209,15 @@ def _resolve_ssh_alias(name: str, alias: str, address: str | None, settings: Ssh
             defaults = {**defaults, **_ssh_options_for_address(address, given, defaults)}
         ssh_options = _ssh_options_for_alias(alias, given, defaults)
         if as_root and ssh_options.get("user", [current_username()]) == [current_username()] != ["root"]:
-            ssh_options["user"] = _configured_user_or_root(alias, given, defaults)
+            # ssh prints the local user if none is set
+            ssh_options["user"] = _ssh_options_for_alias(alias, given, {**_ROOT_LOGIN, **defaults})["user"]
         return _build_target(name, alias, settings, ssh_options)
+    except _SshUnavailable as exc:
+        raise Unreachable(
+            name,
+            f"~/.ssh/config needs OpenSSH's client, {exc.reason}",
+            hint=f"{exc.remedy}, or remove the file and put its settings under `ssh:` in the inventory",
+        ) from exc
     except ConfigError as exc:
         raise Unreachable(
             name,
@@ -211,29 +226,14 @@ def _resolve_ssh_alias(name: str, alias: str, address: str | None, settings: Ssh
         ) from exc
 
 
-def _configured_user_or_root(alias: str, given: SshOptions, defaults: SshOptions) -> list[str]:
-    """Return the configured user, else root. This is needed because ssh prints the local user if none is set."""
-    defaults = {"user": ["root"], **defaults}
-    try:
-        return _parse_ssh_config(alias, given, defaults)["user"]
-    except ConfigError:
-        return _evaluate_ssh_config(alias, given, defaults)["user"]
-
-
 def _ssh_options_for_address(address: str, given: SshOptions, defaults: SshOptions) -> SshOptions:
     """Return the settings that are specific to `address`, for a host whose name may not be in the configuration.
 
     Wildcard settings are excluded, because a block such as `Host * !db-1` does not apply to every host.
     """
-    try:
-        # Avoids more than one ssh call per host; kbpg's own parser either gives the same result or rejects the file
-        ssh_options, of_all = (
-            _parse_ssh_config(alias, given, defaults, instead=address) for alias in (address, _UNLISTED_HOST)
-        )
-    except ConfigError:
-        ssh_options, of_all = (
-            _ssh_options_for_alias(alias, given, defaults) for alias in (address, _UNLISTED_HOST)
-        )
+    defaults = {**_ROOT_LOGIN, **defaults}  # or the local user's name would look like a wildcard setting
+    ssh_options = _ssh_options_for_alias(address, given, defaults)
+    of_all = _ssh_options_for_alias(_UNLISTED_HOST, given, defaults)
     found: SshOptions = {"hostname": [address.replace("%", "%%")]}
     for option in ("hostname", *_CONNECTION_OPTIONS):
         general = [value.replace(_UNLISTED_HOST, address) for value in of_all.get(option, [])]
@@ -251,31 +251,25 @@ def _ssh_config_files() -> ConfigFiles:
     return ConfigFiles(own / ".ssh" / "config" if own else None)
 
 
-def _parse_ssh_config(
-    alias: str, given: SshOptions, defaults: SshOptions, *, instead: str = ""
-) -> SshOptions:
-    """Evaluate the configuration for `alias` with kbpg's own parser. Raises `ConfigError`."""
-    return ssh_config.parse_config(alias, given, defaults, _ssh_config_files(), instead=instead)
-
-
 def _evaluate_ssh_config(alias: str, given: SshOptions, defaults: SshOptions) -> SshOptions:
-    """Evaluate the configuration with `ssh -G`, if ssh is installed and the user has one; else with kbpg's parser."""
+    """Evaluate the configuration with `ssh -G`. Only a user who has a configuration needs that program."""
     sources = _ssh_config_files()
-    if not sources.read_user_config():
-        with suppress(ConfigError):
-            return _parse_ssh_config(alias, given, defaults)
+    program = ssh_config.find_ssh_executable()
     # ssh requires a passwd entry for the user, which may be missing in a container
-    program = ssh_config.find_ssh_executable() if sources.passwd_home_directory else None
-    ssh_options = (
-        ssh_config.evaluate_with_openssh(program, alias, given, defaults, sources) if program else None
-    )
-    if ssh_options is None:
-        return _parse_ssh_config(alias, given, defaults)
-    for option in _KNOWN_HOSTS_OPTIONS:
-        ssh_options[option] = _split_known_hosts_paths(
-            ssh_options.get(option, [_UNSET_MARKER])[0], option, alias, given, defaults
+    if program and sources.passwd_home_directory:
+        ssh_options = ssh_config.evaluate_with_openssh(program, alias, given, defaults, sources)
+        if ssh_options is not None:
+            for option in _KNOWN_HOSTS_OPTIONS:
+                ssh_options[option] = _split_known_hosts_paths(ssh_options.get(option, [_UNSET_MARKER])[0])
+            return ssh_options
+    if not sources.read_user_config():
+        hostname = ssh_config.expand_tokens(defaults["hostname"][0], {}) if "hostname" in defaults else alias
+        return {**defaults, **given, "hostname": [hostname]}
+    if not sources.passwd_home_directory:
+        raise _SshUnavailable(
+            f"which cannot run as the unknown uid {os.getuid()}", "add the uid to /etc/passwd"
         )
-    return ssh_options
+    raise _SshUnavailable("which is not installed", "install openssh-client")
 
 
 def _ssh_options_for_alias(alias: str, given: SshOptions, defaults: SshOptions) -> SshOptions:
@@ -296,24 +290,14 @@ def _ssh_options_for_alias(alias: str, given: SshOptions, defaults: SshOptions) 
     )
 
 
-def _split_known_hosts_paths(
-    text: str, option: str, alias: str, given: SshOptions, defaults: SshOptions
-) -> list[str]:
+def _split_known_hosts_paths(text: str) -> list[str]:
     """Split a file list printed by `ssh -G`, which does not quote names that contain spaces.
 
-    ssh also expands `~` to the home directory in the password database, regardless of $HOME.
+    So only a space before an absolute path separates two names. ssh also expands `~` to the home directory in the
+    password database, regardless of $HOME.
     """
-    if text == _UNSET_MARKER:
-        return [text]
-    home_of_ssh = _ssh_config_files().passwd_home_directory
-    if home_directory() == home_of_ssh and " " not in text:
-        return [text]
-    text = text.replace(f"{home_of_ssh}/", f"{home_directory()}/")
-    try:
-        read = _parse_ssh_config(alias, given, defaults).get(option, [])
-    except ConfigError:
-        return text.split()
-    return read if " ".join(read) == text else text.split()
+    text = text.replace(f"{_ssh_config_files().passwd_home_directory}/", f"{home_directory()}/")
+    return re.split(r" (?=[/~])", text)
 
 
 def _build_target(name: str, alias: str, settings: Ssh, ssh_options: SshOptions) -> Target:
