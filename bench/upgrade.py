@@ -52,7 +52,7 @@ def fill(lab: Lab, gigabytes: float, tables: int) -> None:
 
 def measure_upgrades(lab: Lab, runs: int, *, in_place: bool) -> None:
     """Report PgBouncer's pause, and the longest gap between two commits of a client during the whole command."""
-    commands = {"upgrade": ("--to", "17", *["--in-place"] * in_place), "undo": ("--undo",)}
+    commands = {"upgrade": ("--to", "17", *["--in-place"] * in_place), "undo": ("undo",)}
     results: dict[str, list[float]] = {}
     for _ in range(runs):
         for name, words in commands.items():
@@ -85,7 +85,7 @@ def measure_import(lab: Lab, runs: int, scale: int) -> None:
     with PlainServer(lab) as source:
         assert source.pgbench("--initialize", f"--scale={scale}").wait() == 0
         for _ in range(runs):
-            ours.append(lab.json("import", source.uri)["copy_seconds"])
+            ours.append(lab.json("import", "start", source.uri)["copy_seconds"])
             target = "-j2 -U kb_admin -d plain"
             steps = (
                 "createdb -U kb_admin plain",
@@ -98,7 +98,7 @@ def measure_import(lab: Lab, runs: int, scale: int) -> None:
             theirs.append(time.monotonic() - started)
             lab.sh(primary, f"docker exec patroni rm -r {dump}")
             psql(lab, primary, "drop database plain")
-            lab.json("import", "--abort")
+            lab.json("import", "abort")
     report("kbpg import", ours)
     report("pg_dump -j2 and pg_restore -j2", theirs)
 

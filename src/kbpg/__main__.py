@@ -13,7 +13,6 @@ import typer
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli import console
 from kbpg.cli.app import build_root_command
-from kbpg.cli.compat_command_line import to_current_spelling
 from kbpg.cli.options import redact_arguments
 from kbpg.common.errors import KbpgError
 from kbpg.common.phases import FAILPOINT_VARIABLE, failpoint_enabled
@@ -31,7 +30,7 @@ def run_command_line(arguments: Sequence[str]) -> int:
     _clear_libpq_environment()
     if threading.excepthook is threading.__excepthook__:  # a caller such as pytest keeps its own
         threading.excepthook = partial(console.report_thread_error, options)
-    code = _run_and_report_errors(to_current_spelling(arguments), options)
+    code = _run_and_report_errors(arguments, options)
     console.record_exit_code(code, options)
     return code
 

@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 REPLACE = ("credentials", "replace-ca")
-FINISH = (*REPLACE, "--finish")
+FINISH = (*REPLACE, "finish")
 
 
 def copy_pki(lab, target):

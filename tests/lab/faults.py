@@ -73,7 +73,7 @@ def passwords(lab: Lab) -> dict[str, str]:
 
 def repair(lab: Lab) -> set[tuple[str, str]]:
     """Run one `diagnose repair`, which must leave a healthy cluster. Return the (host, id) pairs that it fixed."""
-    document = lab.json("diagnose", "--repair")
+    document = lab.json("diagnose", "repair")
     assert document["healthy"]
     return {(each["host"], each["finding"]) for each in document["repairs"] if each["verdict"] == "mended"}
 

@@ -136,7 +136,9 @@ def assert_standby_follows(source, standby):
 def check_announces_the_gaps(site, *names):
     """The note has a line with an estimate for each of these hosts or sites."""
     (note,) = (
-        each for each in site.json(*UPGRADE, "--check")["obstacles"] if each["id"] == "protection-missing"
+        each
+        for each in site.json("upgrade", "check", "--to", "18")["obstacles"]
+        if each["id"] == "protection-missing"
     )
     print(note)
     assert len(note["objects"]) == len(names)
@@ -183,7 +185,7 @@ def cut_over(source, standby, clients):
 def undo(source, standby, clients):
     """With the standby's inventory. The standby needs no new clone."""
     started = {key: value for key, value in standby.started().items() if key[0] in standby.db}
-    assert standby.json("upgrade", "--undo")["hosts"].keys() == {"16"}
+    assert standby.json("upgrade", "undo")["hosts"].keys() == {"16"}
     assert_serves((source, standby), clients, 16)
     assert data_versions(source) == {16}
     assert source.sql(TRACES) == 0
@@ -193,7 +195,7 @@ def undo(source, standby, clients):
 
 def finish_without_the_standby(source, standby, clients):
     with unreachable_by_kbpg(standby):
-        assert f"pending at site {standby.name}" in source.fails("upgrade", "--finish")
+        assert f"pending at site {standby.name}" in source.fails("upgrade", "finish")
         assert "upgrade finish" in source.findings()[GAP]["remedy"]
     assert_serves((source, standby), clients, 18)
     assert (data_versions(source), data_versions(standby)) == ({18}, {16})
@@ -202,7 +204,7 @@ def finish_without_the_standby(source, standby, clients):
 
 def finish(source, standby, clients):
     """Afterwards both sites match their inventories."""
-    source.json("upgrade", "--finish")
+    source.json("upgrade", "finish")
     assert_serves((source, standby), clients, 18)
     assert data_versions(source) == data_versions(standby) == {18}
     assert_standby_follows(source, standby)

@@ -68,6 +68,8 @@ def report_usage_error(error: Exception) -> int:
     text = str(getattr(error, "format_message", error.__str__)())
     message = (text[:1].lower() + text[1:]).rstrip(".").replace("\n", " ")
     message, _, guess = message.partition(". Did you mean ")
+    if message.startswith("no such command") and ("@" in message or "=" in message):
+        message = "expected a command before the connection string"  # which may contain a password
     path = getattr(getattr(error, "ctx", None), "command_path", "kbpg")
     print_stderr(f"error: {message}", f"hint: did you mean {guess}" if guess else f"hint: {path} --help")
     return int(Exit.INPUT)

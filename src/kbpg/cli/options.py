@@ -74,58 +74,9 @@ def single_host_name(values: Sequence[str]) -> str:
 
 
 COMMANDS_WITH_LIMIT = frozenset(
-    {
-        "apply-all",
-        "step",
-        "plan",
-        "diagnose",
-        "diagnose repair",
-        "restart",
-        "journal",
-        "journal show",
-        "credentials renew-tls",
-    }
+    {"apply-all", "step", "plan", "diagnose", "diagnose repair", "credentials renew-tls"}
 )
-"""The commands that can be limited to some hosts, with `--host` or its former spelling `--limit`."""
-
-CONFIG_SET_LIMIT_HINT = (
-    "if a host will be down for long, edit the inventory and run kbpg apply-all --host with the other hosts"
-)
-"""The alternative to `config set` while a host is down."""
-ROTATION_NEEDS_ALL_HOSTS = "all hosts must be reachable, because a new password is verified on each"
-"""Why passwords cannot be rotated while a host is down."""
-
-_LIMIT_ERRORS: dict[str, tuple[str, str | None]] = {
-    **dict.fromkeys(("failover", "switchover"), ("", "use --to HOST to choose the new primary")),
-    **dict.fromkeys(("pause", "resume"), ("maintenance mode applies to all nodes", None)),
-    "consensus": ("the consensus store spans all db hosts", None),
-    "reinit": ("it affects only the replica that you name", None),
-    "psql": ("it connects to one node", "use --host HOST to choose the node"),
-    "logs": ("", "use --host HOST to choose the hosts"),
-    "destroy": ("it removes the whole cluster", None),
-    "config set": ("all nodes share the configuration", CONFIG_SET_LIMIT_HINT),
-    "config unset": ("all nodes share the configuration", CONFIG_SET_LIMIT_HINT),
-    "config show": ("all nodes share the configuration", None),
-    "credentials rotate": ("passwords apply to the whole cluster", ROTATION_NEEDS_ALL_HOSTS),
-    "credentials": ("credentials apply to the whole cluster", None),
-    "inventory": ("it applies to the whole inventory", None),
-    "lab": ("it applies to the whole lab", None),
-}
-"""Why the other commands reject `--limit`, and the hint, by command or group."""
-
-
-def _rejects_limit(path: str, command: Any) -> bool:
-    if path in COMMANDS_WITH_LIMIT or path == "backup":  # released versions accept it there
-        return False
-    return command.callback is not None
-
-
-def _invoke_unless_limit_given(name: str, invoke: Any, ctx: Any) -> Any:
-    if ctx.obj.limit:
-        default = _LIMIT_ERRORS.get(name.partition(" ")[0], ("it applies to the whole cluster", None))
-        reason, hint = _LIMIT_ERRORS.get(name, default)
-        raise UsageError(f"{name} does not accept --limit{reason and f': {reason}'}", hint=hint)
-    return invoke(ctx)
+"""The commands whose session `--host` limits to some hosts. Others may define a `--host` of their own."""
 
 
 # --- Global options ---
@@ -144,8 +95,6 @@ def _store_global_option(ctx: typer.Context, param: typer.CallbackParam, value: 
 def _with_global_option(options: Options, name: str, value: Any) -> Options:
     if name == "host":
         return replace(options, limit=options.limit.union(split_host_names(value)))
-    if name == "limit":
-        return replace(options, limit=options.limit.union(filter(None, split_host_names(value))))
     if name == "no_color":
         return replace(options, color=False)
     if name == "verbose":
@@ -172,9 +121,6 @@ def _declare_global_options(
     host: Annotated[
         list[str] | None,
         _global_option("--host", metavar="HOST[,HOST]", text="Only these hosts; may be repeated."),
-    ] = None,
-    limit: Annotated[
-        list[str] | None, _global_option("--limit", hidden=True, text="The former spelling of --host.")
     ] = None,
     json: Annotated[bool, _global_option("--json", text="Print JSON on standard output.")] = False,
     verbose: Annotated[
@@ -236,8 +182,6 @@ def add_global_options_recursively(command: Any, path: str) -> Any:
         option = copy.copy(option)
         option.hidden = path not in COMMANDS_THAT_CUT
         command.params.append(option)
-    if _rejects_limit(path, command):
-        command.invoke = partial(_invoke_unless_limit_given, path, command.invoke)
     for name, each in getattr(command, "commands", {}).items():
         add_global_options_recursively(each, f"{path} {name}")
     return command
@@ -286,7 +230,7 @@ def _format_options_help(command: Any, shared: set[str], ctx: Any, formatter: An
 # --- Redacting the command line for the journal ---
 
 
-_OPTIONS_WITH_VALUE = ("-i", "--inventory", "--limit")
+_OPTIONS_WITH_VALUE = ("-i", "--inventory")
 """Global options whose value is the next word."""
 _PASSTHROUGH_COMMANDS = ("psql",)
 """Commands whose arguments are passed to another program and may contain anything, such as SQL with a password."""

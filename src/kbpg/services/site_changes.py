@@ -15,11 +15,10 @@ from kbpg.services.state_file import StateFile
 PENDING_STATE = StateFile("pending.json")
 """JSON: `changes` lists what this site has, and the other may lack."""
 APPLY_TO_ALL_SITES = ("apply-all", "--all-sites")
-_STORED_SPELLINGS: dict[tuple[str, ...], tuple[str, ...]] = {
-    ("credentials", "replace-ca", "finish"): ("credentials", "replace-ca", "--finish")
+_CURRENT_SPELLINGS: dict[tuple[str, ...], tuple[str, ...]] = {
+    ("credentials", "replace-ca", "--finish"): ("credentials", "replace-ca", "finish")
 }
-"""A command identifies its change, so the file keeps the spelling that every release recognizes."""
-_CURRENT_SPELLINGS = {stored: current for current, stored in _STORED_SPELLINGS.items()}
+"""By the spelling that releases up to kbpg 0.8 have stored."""
 _FINISHING_COMMAND = re.compile(
     r"credentials (renew-tls|replace-ca finish)|access revoke \w+( --disconnect)?"
 )
@@ -75,10 +74,4 @@ def clear_pending(runtime: Runtime, finished: SharedChange) -> list[HostError]:
 
 def _save(runtime: Runtime, changes: Iterable[SharedChange]) -> list[HostError]:
     names = [name for name in runtime.context.db_names if name in runtime.hosts]
-    return PENDING_STATE.save(
-        runtime, names, {"changes": [_to_json(each) for each in changes]}, optional=names
-    )
-
-
-def _to_json(change: SharedChange) -> dict[str, object]:
-    return {**asdict(change), "command": _STORED_SPELLINGS.get(change.command, change.command)}
+    return PENDING_STATE.save(runtime, names, {"changes": [asdict(each) for each in changes]}, optional=names)

@@ -35,11 +35,11 @@ def private_megabytes():
 
 
 def measure_verification(lab):
-    lab.json(*UPGRADE, "--prepare", "--skip-checksums")
+    lab.json("upgrade", "prepare", "--to", "18", "--skip-checksums")
     size = lab.one(lab.proxies[0], 5432, "select pg_size_pretty(pg_database_size('keybuzz'))")
     with writing(lab) as clients, sampling(private_megabytes, 0.5) as samples:
         started = time.monotonic()
-        ran = lab.kbpg(*UPGRADE, "--prepare", timeout=900)
+        ran = lab.kbpg("upgrade", "prepare", "--to", "18", timeout=900)
         seconds = time.monotonic() - started
     agent, backend = map(max, zip(*samples, strict=True))
     print(
@@ -54,7 +54,7 @@ def test_cutover(logical, gigabytes, tables):
     measure_verification(logical)
     pauses = []
     with writing(logical) as clients:
-        for words in (UPGRADE, ("upgrade", "--undo")):
+        for words in (UPGRADE, ("upgrade", "undo")):
             clients.reset()
             pauses.append(max(logical.json(*words)["waited"].values()))
             clients.check()

@@ -44,7 +44,7 @@ def continue_without_the_primary(cluster, load):
     limit = re.search(r"--host (\S+)", refused.err)
     assert limit, refused.output
     await_promotion(cluster, replicas)
-    cluster.json("apply-all", "--limit", limit[1])
+    cluster.json("apply-all", "--host", limit[1])
     load.keep_writing_for(0)
     assert [each["name"] for each in cluster.rest(replicas[0], "/cluster")["members"]] == replicas
     power("start", primary)

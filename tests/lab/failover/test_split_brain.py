@@ -48,7 +48,7 @@ def test_the_remedy_keeps_the_primary_that_has_written_more_on_the_older_timelin
     finding = cluster.findings()["two-leaders"]
     assert "they diverged at " in finding["evidence"][0]
     # Resuming Patroni would rewind one of the primaries
-    assert cluster.json("diagnose", "--repair", code=1)["repairs"] == []
+    assert cluster.json("diagnose", "repair", code=1)["repairs"] == []
     assert cluster.kbpg("resume").code != 0
     ran = cluster.kbpg(*shlex.split(finding["remedy"])[3:], "--yes", "--json")
     assert ran.code == 0, ran.output

@@ -61,7 +61,7 @@ def test_a_broken_node_is_cloned_only_while_there_is_a_healthy_primary(cluster):
     """Until then, its data may be the most recent copy."""
     broken, *others = primary_and_replicas(cluster)
     write_row(cluster)
-    assert "it is the primary" in cluster.kbpg("reinit", broken, "--yes").err
+    assert "it is the primary" in cluster.kbpg("reinit", "--host", broken, "--yes").err
     cluster.sh(
         broken, f"docker kill patroni && install -o 999 -g 999 /dev/null {PGDATA}/old_copy && {ZERO_WAL}"
     )
@@ -71,7 +71,7 @@ def test_a_broken_node_is_cloned_only_while_there_is_a_healthy_primary(cluster):
 
     cluster.everywhere("docker stop -t 30 patroni", others)
     assert cluster.json("status", code=1)["status"] == "down"
-    assert cluster.kbpg("reinit", broken, "--yes").code == 1
+    assert cluster.kbpg("reinit", "--host", broken, "--yes").code == 1
     assert "old_copy" in cluster.sh(broken, f"ls {PGDATA}")
 
     cluster.everywhere("docker start patroni", others)

@@ -13,7 +13,7 @@ TRACK_UTILITY = "set pg_stat_statements.track_utility = on;"
 
 def test_manual_changes_are_reported_and_reverted_without_showing_a_secret(cluster, tmp_path):
     primary, started = cluster.leader(), cluster.started()
-    old_log = run(cluster, "logs", PROXIES[1], "pgbouncer", "--since", "1h").out
+    old_log = run(cluster, "logs", "--host", PROXIES[1], "pgbouncer", "--since", "1h").out
     with cluster.connect(PROXIES[0], 5432) as session:
         drift = make_manual_changes(cluster)
         outputs = {
@@ -24,7 +24,7 @@ def test_manual_changes_are_reported_and_reverted_without_showing_a_secret(clust
             "validate": cluster.kbpg("validate", "-v", "--report", str(tmp_path)),
             "credentials": run(cluster, "credentials", "show"),
             "uri": run(cluster, "uri"),
-            "logs": run(cluster, "logs", primary, "patroni", "--since", "5m"),
+            "logs": run(cluster, "logs", "--host", primary, "patroni", "--since", "5m"),
             "apply-all": run(cluster, "apply-all", "-v"),
         }
         assert ask(session, "select 1") == 1, "a session survives the reload of HAProxy"
@@ -36,7 +36,7 @@ def test_manual_changes_are_reported_and_reverted_without_showing_a_secret(clust
     }
     assert cluster.one(PROXIES[1], 6432, "show work_mem") == "4MB"
     assert old_log
-    assert run(cluster, "logs", PROXIES[1], "pgbouncer", "--since", "1h").out.startswith(old_log)
+    assert run(cluster, "logs", "--host", PROXIES[1], "pgbouncer", "--since", "1h").out.startswith(old_log)
 
     assert (tmp_path / "report.html").exists()
     assert "alter role kb_app password '***'" in outputs["logs"].out

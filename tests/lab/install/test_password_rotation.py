@@ -26,7 +26,7 @@ def test_killed_rotation_of_role_passwords_is_resumed(cluster):
         load.keep_writing_for(0)  # the guard resumes the paused clients
         assert load.seen().errors == ()
         assert "resume-rotation" in run(cluster, "apply-all", code=2).err
-        cluster.interrupt("password-rotation.userlist", *ROTATE, "--resume")
+        cluster.interrupt("password-rotation.userlist", "credentials", "resume-rotation")
         assert passwords(cluster) == old
         new = resume(cluster)
     assert [name for name in old if old[name] == new[name]] == ["RAFT_PASS"]
@@ -54,7 +54,7 @@ def test_killed_rotation_of_the_raft_password_never_allows_two_primaries(cluster
 
 def resume(lab):
     """Finish the rotation, and return the passwords."""
-    output = run(lab, *ROTATE, "--resume", "-v").output
+    output = run(lab, "credentials", "resume-rotation", "-v").output
     assert_no_secrets(lab, {"output": output, "logs": container_logs(lab)})
     assert not credentials_file(lab).with_suffix(".env.new").exists()
     run(lab, "plan")

@@ -136,7 +136,7 @@ def test_pgvector_through_pgbouncer(cluster: Lab) -> None:
 def test_status_diagnose_and_validate(cluster: Lab, tmp_path: Path) -> None:
     status = kbpg(cluster, "status")
     assert (status["serves"], status["leader"]) == (True, cluster.leader())
-    assert kbpg(cluster, "raft", "status")["quorum"]
+    assert kbpg(cluster, "consensus", "status")["quorum"]
     diagnosis = kbpg(cluster, "diagnose")
     assert diagnosis["healthy"]
     expected = [] if cluster.pgvector == CURRENT_PGVECTOR else ["pgvector-vulnerable"]
@@ -161,7 +161,7 @@ def test_inspection_commands(cluster: Lab) -> None:
     assert "validate" in {run["command"] for run in kbpg(cluster, "journal")["runs"]}
     ran = cluster.kbpg("psql", "--", "-At", "-c", "select 6 * 7")
     assert (ran.code, ran.out.strip()) == (0, "42"), ran.output
-    ran = cluster.kbpg("logs", DB[0], "patroni")
+    ran = cluster.kbpg("logs", "--host", DB[0], "patroni")
     assert (ran.code, bool(ran.out)) == (0, True), ran.output
 
 
@@ -253,12 +253,12 @@ def test_point_in_time_recovery(cluster: Lab) -> None:
     assert kbpg(cluster, "restore", "--to", target, "--yes")["leader"] == cluster.leader()
     assert orders(cluster) == ORDERS
     await_orders_on_every_node(cluster, ORDERS)
-    assert kbpg(cluster, "restore", "--discard", "--yes")["removed"]
+    assert kbpg(cluster, "restore", "discard", "--yes")["removed"]
 
 
 def test_repair(cluster: Lab) -> None:
     cluster.sh(PROXIES[1], "docker stop -t 1 pgbouncer")
-    repairs = kbpg(cluster, "diagnose", "--repair", "--yes")["repairs"]
+    repairs = kbpg(cluster, "diagnose", "repair", "--yes")["repairs"]
     verdicts = {(each["host"], each["finding"]): each["verdict"] for each in repairs}
     assert verdicts[PROXIES[1], "container-stopped"] == "mended"
     assert orders(cluster) == ORDERS

@@ -153,7 +153,7 @@ def test_status_is_redrawn_in_place_on_a_terminal(cluster):
 
 def test_logs_are_followed_until_ctrl_c(cluster: Lab) -> None:
     leader = cluster.leader()
-    with killed_on_exit(cluster.start("logs", leader, "patroni", "-f", "-n", "0")) as following:
+    with killed_on_exit(cluster.start("logs", "--host", leader, "patroni", "-f", "-n", "0")) as following:
         follows = "ps ax | grep '[d]ocker logs --follow' | grep -vc 'sh -c' || true"
         cluster.until(lambda: int(cluster.sh(leader, follows)) > 0, 20, "it follows")
         psql(cluster, leader, "do $$ begin raise warning 'said just now'; end $$")

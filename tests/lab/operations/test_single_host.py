@@ -25,9 +25,9 @@ def test_backups_are_turned_on_and_a_restore_is_undone(cluster):
     insert(cluster, 2)
     assert cluster.json("restore", "--to", target)["problems"] == {}
     assert numbers(cluster) == [1]
-    assert cluster.json("restore", "--undo")["problems"] == {}
+    assert cluster.json("restore", "undo")["problems"] == {}
     assert numbers(cluster) == [1, 2]
-    cluster.json("restore", "--discard")
+    cluster.json("restore", "discard")
     assert data_directories(cluster).split() == ["pgdata"]
 
 
@@ -40,7 +40,7 @@ def test_undone_upgrade_keeps_the_data_of_both_versions(cluster):
     cluster.json("upgrade", "--to", "18", "--in-place")
     assert (major(cluster), numbers(cluster)) == (18, [1])
     insert(cluster, 2)
-    cluster.json("upgrade", "--undo")
+    cluster.json("upgrade", "undo")
     assert (major(cluster), numbers(cluster)) == (16, [1])
     assert "pgdata.undone-" in data_directories(cluster)
     run(cluster, "plan")

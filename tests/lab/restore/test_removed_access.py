@@ -99,7 +99,7 @@ def test_nobody_is_admitted_by_accident(bare):
     assert ports(cluster, "near") == set(), "the hosts reject it whatever the data says"
     cluster.json("restore", "--to", before_removal)
     assert ports(cluster, "near") == set()
-    cluster.json("restore", "--discard")
+    cluster.json("restore", "discard")
     cluster.apply()
     assert_only_the_removed_role_is_rejected(cluster)
 

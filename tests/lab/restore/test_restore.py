@@ -60,7 +60,7 @@ def test_restore_with_a_tablespace_new_passwords_and_troubled_replicas(cluster):
         assert clients.stop().errors == ()
     assert not any(accepted), "a revoked password worked during the restore"
     assert cluster.accepted(cluster.logins()) == {"kb_app", "kb_admin"}
-    cluster.json("restore", "--discard")
+    cluster.json("restore", "discard")
     cluster.insert(table, 3)
     cluster.assert_rows_on_every_node(table, [1, 3])
     assert cluster.data_directories() == {"pgdata"}
@@ -87,9 +87,9 @@ def test_a_killed_cutover_is_finished_once_the_old_primary_has_stopped(cluster):
     cluster.assert_rows_on_every_node(table, [1, 3])
 
     # Before that point it is rolled back, and the data that the undo returns to must survive
-    cluster.interrupt("restore.stop-primary", "restore", "--undo")
+    cluster.interrupt("restore.stop-primary", "restore", "undo")
     assert_served_without_kbpg(cluster, table, [1, 3])
-    cluster.interrupt("restore.update-logins", "restore", "--undo")
+    cluster.interrupt("restore.update-logins", "restore", "undo")
     assert_served_without_kbpg(cluster, table, [1, 2])
 
 
@@ -127,7 +127,7 @@ def test_the_copy_of_a_killed_cutover_is_reused(cluster):
     cluster.insert(table, 4)
     cluster.assert_rows_on_every_node(table, [1, 4])
     cluster.json("backup", "check")
-    cluster.json("restore", "--discard")
+    cluster.json("restore", "discard")
     assert cluster.data_directories() == {"pgdata"}
 
 
@@ -177,7 +177,7 @@ def test_the_original_data_is_served_if_the_copys_host_loses_power(cluster):
     # Patroni starts with its host, and usually rewinds the copy before kbpg gets there
     is_kept = "copy-restored" in cluster.data_directories()
     assert ("the restored copy is kept" if is_kept else "the restored copy is lost") in reported
-    cluster.json("restore", "--discard")
+    cluster.json("restore", "discard")
     assert cluster.data_directories() == {"pgdata"}
 
 
@@ -196,5 +196,5 @@ def test_the_original_data_survives_a_power_loss_of_the_old_primary(cluster):
     cluster.assert_rows_on_every_node(table, served)
     if served != [1, 2, 3]:
         assert served == [1, 3]
-        cluster.interrupt("restore.update-logins", "restore", "--undo")
+        cluster.interrupt("restore.update-logins", "restore", "undo")
         assert_served_without_kbpg(cluster, table, [1, 2])

@@ -61,7 +61,7 @@ def interrupt_a_rotation(sites):
     source.interrupt(
         "password-rotation.pgbouncer-role", "credentials", "rotate", "replication", "pgbouncer", "app"
     )
-    run(standby, "credentials", "rotate", "--resume")
+    run(standby, "credentials", "resume-rotation")
     changes.assert_passwords_in_effect(sites, old)
 
     old = passwords(source)

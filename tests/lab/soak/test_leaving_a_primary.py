@@ -27,7 +27,7 @@ def test_a_switchover_gives_up_on_a_disk_that_has_just_hung(cluster):
         ran = cluster.kbpg("switchover")
         print(ran.seconds, ran.output)
         assert (ran.code, "kbpg failover fence" in ran.output) == (1, True)
-        assert cluster.json("failover", "--fence", "--to", target) == {"leader": target, "fenced": primary}
+        assert cluster.json("failover", "fence", "--to", target) == {"leader": target, "fenced": primary}
     cluster.await_streaming(120)
 
 
@@ -36,7 +36,7 @@ def test_fencing_without_patroni_or_its_watchdog(cluster):
     cluster.json("pause")
     with writing(cluster), writing_directly(cluster):
         cluster.sh(primary, "pkill -STOP -x patroni")
-        assert cluster.json("failover", "--fence")["leader"] != primary
+        assert cluster.json("failover", "fence")["leader"] != primary
         cluster.json("resume")
         cluster.await_streaming(120)
 

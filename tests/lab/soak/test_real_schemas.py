@@ -92,8 +92,8 @@ def assert_same(what, before, after):
     assert not (before - after) + (after - before)
 
 
-def obstacles(lab, *words):
-    found = json.loads(lab.kbpg("--json", *words, "--check").out)["obstacles"]
+def obstacles(lab, command, *arguments):
+    found = json.loads(lab.kbpg("--json", command, "check", *arguments).out)["obstacles"]
     return {each["id"]: each["objects"] for each in found if each["blocking"] or each["id"] in NOT_EXACT}
 
 
@@ -127,7 +127,7 @@ def test_the_database_of_the_regression_suite(lab, monkeypatch):
     run_regression_suite(inside, "kb_admin", "/var/lib/postgresql/data/suite")
     remove_obstacles(partial(obstacles, lab, *UPGRADE), partial(lab.sql, database="regression"))
     before = dump(login_here(lab, "regression"))
-    for name, words in {"upgrade": UPGRADE, "undo": ("upgrade", "--undo")}.items():
+    for name, words in {"upgrade": UPGRADE, "undo": ("upgrade", "undo")}.items():
         print(name, lab.json(*words))
         assert_same(name, before, dump(login_here(lab, "regression")))
 
@@ -135,22 +135,18 @@ def test_the_database_of_the_regression_suite(lab, monkeypatch):
     with PlainServer(lab) as source:
         run_regression_suite(["docker", "exec", "-i", source.NAME], "postgres", "/tmp/suite")
         source.admin("alter role shop superuser")
-        words = (
-            "import",
-            f"postgresql://shop@{source.address}/regression",
-            "--database",
-            "copy",
-            "--keep-roles",
+        words = (f"postgresql://shop@{source.address}/regression", "--database", "copy", "--keep-roles")
+        remove_obstacles(
+            partial(obstacles, lab, "import", *words), partial(source.admin, database="regression")
         )
-        remove_obstacles(partial(obstacles, lab, *words), partial(source.admin, database="regression"))
-        before = dump(login_there(source, "regression"), "--no-publications")  # named by --check
-        print("import", lab.json(*words), lab.json("import", "--cutover"))
+        before = dump(login_there(source, "regression"), "--no-publications")  # named by import check
+        print("import", lab.json("import", "start", *words), lab.json("import", "cutover"))
     assert_same("import", before, dump(login_here(lab, "copy")))
 
 
 def import_under_writes(lab, source, name, application):
     source.admin(f"create database {name} owner shop")
-    words = ("import", f"postgresql://shop@{source.address}/{name}", "--database", name)
+    words = (f"postgresql://shop@{source.address}/{name}", "--database", name)
     with application.writing(**login_there(source, name)):
         if isinstance(application, Synapse):
             until(
@@ -158,10 +154,10 @@ def import_under_writes(lab, source, name, application):
                 120,
                 "its migrations",
             )
-        remove_obstacles(partial(obstacles, lab, *words), partial(source.admin, database=name))
-        print(name, lab.json(*words))
+        remove_obstacles(partial(obstacles, lab, "import", *words), partial(source.admin, database=name))
+        print(name, lab.json("import", "start", *words))
         application.await_writes()
-        print(lab.kbpg("--yes", "import", "--cutover").output)
+        print(lab.kbpg("--yes", "import", "cutover").output)
     assert_same(
         f"import of {name}",
         *(dump(each, "--no-owner") for each in (login_there(source, name), login_here(lab, name))),
@@ -177,7 +173,7 @@ def test_two_applications_under_their_own_writes(lab, tmp_path):
         for name, application in applications.items():
             import_under_writes(lab, source, name, application)
     schemas = {name: dump(login_here(lab, name), "--schema-only") for name in applications}
-    for words in (UPGRADE, ("upgrade", "--undo")):
+    for words in (UPGRADE, ("upgrade", "undo")):
         with ExitStack() as stack:
             for name, application in applications.items():
                 stack.enter_context(application.writing(**login_here(lab, name, "APP_")))

@@ -31,7 +31,7 @@ def test_a_delayed_replica_with_old_passwords_on_an_old_timeline(bare):
 
     time = replicas.create_and_drop_table(lab)
     assert "already past" in run(lab, *replicas.restore_command("2h"), code=1).err
-    assert "WAL replay is resumed" in run(lab, "restore", "--discard").output
+    assert "WAL replay is resumed" in run(lab, "restore", "discard").output
     lab.interrupt("restore.load", *replicas.restore_command(time))
     assert lab.rest(DELAYED)["xlog"]["paused"]
     assert replicas.assert_table_is_restored(lab, time)["reused"]
@@ -89,7 +89,7 @@ def test_a_replica_takes_over_only_from_a_voter_that_is_given_up(bare):
         replicas.set_roles(lab, {lost: REPLICA}, hosts)
         assert "may still have a vote" in run(lab, "consensus", "rebuild", "--yes", code=1).err
     assert "fewer hosts at a time" in run(lab, "apply-all", "--yes", code=1).err
-    assert "still has a vote" in run(lab, "apply-all", "--yes", "--limit", heir, code=1).err
+    assert "still has a vote" in run(lab, "apply-all", "--yes", "--host", heir, code=1).err
 
     lab.sh(lost, "docker kill patroni")
     power("kill", lost)
@@ -127,7 +127,7 @@ def test_replicas_are_removed_for_a_new_store_and_for_an_upgrade(bare):
     assert "remove them from db:" in run(lab, *upgrade, code=1).err
     apply_with(voter)
     run(lab, *upgrade)
-    run(lab, "upgrade", "--finish", "--yes")
+    run(lab, "upgrade", "finish", "--yes")
     lab.sh(replica, "rm -rf /opt/keybuzz")
     apply_with(voter, replica)
     assert query(lab, replica, "table kept; show server_version").startswith("42\n18.")

@@ -165,7 +165,7 @@ def restore_across_the_promotion(old, new, before):
     assert new.query("select array_agg(n) from orders") == [0]
     old.json("site", "rejoin")
     assert_replicates(new, old)
-    new.json("restore", "--discard")
+    new.json("restore", "discard")
 
 
 def test_the_loss_of_a_site(sites):

@@ -36,7 +36,7 @@ def cut_over(cluster, *words):
     print(ran.output)
     if ran.code:
         assert "kbpg upgrade resync" in ran.err
-        cluster.json("upgrade", "--resync")
+        cluster.json("upgrade", "resync")
         cluster.json(*words)
 
 
@@ -49,7 +49,7 @@ def test_stopped_replication_and_a_failover_on_each_side_then_undo(bare):
         connection.execute(f"{SCHEMA}; create table conflict (n int primary key)")
         connection.execute("create unique index on fixed (g)")
     with writing(cluster) as clients:
-        cluster.json(*UPGRADE, "--prepare")
+        cluster.json("upgrade", "prepare", "--to", "18")
         fail_over(cluster, clients)
         cut_over(cluster, *UPGRADE)
         cluster.sql("refresh materialized view concurrently fixed")
@@ -67,7 +67,7 @@ def test_stopped_replication_and_a_failover_on_each_side_then_undo(bare):
             finding = cluster.findings()["upgrade-not-following"]
             assert finding["severity"] == "critical"
         print(cluster.kbpg("diagnose").output)
-        cluster.interrupt("upgrade.resync", "upgrade", "--resync")
+        cluster.interrupt("upgrade.resync", "upgrade", "resync")
         cluster.sql(
             "select pg_drop_replication_slot(slot_name) from pg_replication_slots where database = 'keybuzz'"
         )
@@ -75,7 +75,7 @@ def test_stopped_replication_and_a_failover_on_each_side_then_undo(bare):
         assert "upgrade-not-following" not in cluster.findings()
 
         fail_over(cluster, clients)
-        cut_over(cluster, "upgrade", "--undo")
+        cut_over(cluster, "upgrade", "undo")
         clients.check()
         print(len(clients.acknowledged), "acknowledged rows")
     assert version(cluster) == 16
@@ -95,10 +95,10 @@ def test_undo_after_a_restore_of_the_new_version(cluster):
     cluster.json("restore", "--to", target)
     cluster.insert(table, 4)
 
-    assert "kbpg upgrade resync" in cluster.fails("upgrade", "--undo")
-    cluster.json("upgrade", "--resync")
+    assert "kbpg upgrade resync" in cluster.fails("upgrade", "undo")
+    cluster.json("upgrade", "resync")
     cluster.insert(table, 5)
-    cluster.json("upgrade", "--undo")
+    cluster.json("upgrade", "undo")
     assert version(cluster) == 16
     cluster.assert_rows_on_every_node(table, [1, 2, 4, 5])
 
@@ -107,7 +107,7 @@ def test_the_printed_settings_are_enough_for_twelve_databases(cluster):
     cluster = BackupCluster(cluster)
     for number in range(10):
         cluster.sql(f"create database more_{number} strategy file_copy")
-    printed = cluster.kbpg(*UPGRADE, "--check").out
+    printed = cluster.kbpg("upgrade", "check", "--to", "18").out
     print(printed)
     snippet = printed.partition("kbpg apply-all:\n")[2].rpartition("the upgrade")[0]
     cluster.set("postgresql", **yaml.safe_load(snippet)["postgresql"])
@@ -132,7 +132,7 @@ def test_the_fenced_cluster_rewinds_its_former_primary(cluster):
             until(lambda: cluster.rest(replica)["role"] == "primary", 90, "a failover")
         await_rejoin(cluster, primary)
         assert "pg_rewind exit code=0" in cluster.sh(primary, "docker logs patroni 2>&1")
-        cut_over(cluster, "upgrade", "--undo")
+        cut_over(cluster, "upgrade", "undo")
         clients.check()
     assert (version(cluster), cluster.sql(TRACES)) == (16, 0)
 
@@ -150,10 +150,10 @@ def test_an_import_and_an_upgrade_of_format_3_are_continued(bare, tmp_path, monk
         with source.connect() as connection:
             connection.execute(SCHEMA)
         earlier("import", source.uri)
-        assert cluster.json("import", "--cutover")["rows_compared"]
+        assert cluster.json("import", "cutover")["rows_compared"]
     earlier("apply-all")
     with writing(cluster) as clients:
         earlier(*UPGRADE)
-        assert cluster.json("upgrade", "--undo")["rows_compared"]
+        assert cluster.json("upgrade", "undo")["rows_compared"]
         clients.check()
     assert (version(cluster), cluster.sql(TRACES)) == (16, 0)

@@ -61,7 +61,7 @@ def test_an_unreachable_or_unlisted_node_may_be_ahead(cluster):
         cut = "iptables -{} INPUT -p tcp --dport 22 -j REJECT --reject-with tcp-reset"
         cluster.sh(primary, cut.format("I"))
         cluster.everywhere("docker start patroni", (behind, replica))
-        ran = cluster.kbpg("apply-all", "--limit", f"{behind},{replica}")
+        ran = cluster.kbpg("apply-all", "--host", f"{behind},{replica}")
         assert (ran.code, f"{primary} may have commits" in ran.err) == (1, True), ran.output
         run_as_printed(cluster, re.search(r"kbpg (-i \S+ )?consensus rebuild --without \S+", ran.err)[0])
         await_writes()

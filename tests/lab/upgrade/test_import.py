@@ -41,14 +41,14 @@ def assert_a_failed_copy_leaves_nothing_on_the_source(cluster, source):
     with source.connect() as connection:
         connection.execute("create table here (name text primary key check (name = current_database()))")
         connection.execute("insert into here values ('shop')")
-    assert "left nothing on the source" in cluster.fails("import", source.uri)
+    assert "left nothing on the source" in cluster.fails("import", "start", source.uri)
     assert source.admin(TRACES) == "0"
     source.admin("drop table here")
 
 
 def assert_ddl_stops_the_cutover(cluster, source):
     source.admin("create index late on keyless (client)")
-    assert "schema has changed" in cluster.fails("import", "--cutover")
+    assert "schema has changed" in cluster.fails("import", "cutover")
     source.admin("drop index late")
 
 
@@ -69,10 +69,10 @@ def import_offline_what_cannot_be_replicated(cluster, source):
         with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
             connection.execute("delete from keyless")
         connection.execute("create unlogged table cache as select 7 as n; select lo_from_bytea(99, 'abc')")
-    assert "not empty" in cluster.fails("import", source.uri, "--offline")
+    assert "not empty" in cluster.fails("import", "start", source.uri, "--offline")
     cluster.edit(databases=[{"name": "archive", "owner": "kb_app"}])
     cluster.apply()
-    cluster.json("import", source.uri, "--offline", "--database", "archive", "--keep-roles")
+    cluster.json("import", "start", source.uri, "--offline", "--database", "archive", "--keep-roles")
     cluster.sql("alter role shop password 'x'")
     assert cluster.sql("select has_table_privilege('reader', 'keyless', 'select')", "archive")
     with psycopg.connect(f"postgresql://shop:x@{cluster.addresses[PROXY]}:6432/archive") as ours:
@@ -91,17 +91,17 @@ def assert_the_password_is_in_no_log_or_journal(cluster):
 def test_an_import_under_load_survives_a_switchover_and_a_killed_cutover(cluster, source, writers, busy_rows):
     cluster.json("import", "check", source.uri)
     assert_a_failed_copy_leaves_nothing_on_the_source(cluster, source)
-    assert cluster.json("import", source.uri)["following"]
-    assert "is in progress" in cluster.fails("import", source.uri, "--offline")
+    assert cluster.json("import", "start", source.uri)["following"]
+    assert "is in progress" in cluster.fails("import", "start", source.uri, "--offline")
     assert cluster.findings()["import-in-progress"]["severity"] == "notice"
     assert_ddl_stops_the_cutover(cluster, source)
     cluster.json("switchover")
     writers.reset()
 
     for phase in ("replace-target", "grant"):
-        cluster.interrupt(f"import.{phase}", "import", "--cutover")
-    assert "cannot be aborted" in cluster.fails("import", "--abort")
-    cluster.json("import", "--cutover")
+        cluster.interrupt(f"import.{phase}", "import", "cutover")
+    assert "cannot be aborted" in cluster.fails("import", "abort")
+    cluster.json("import", "cutover")
 
     until(lambda: "read-only transaction" in str(writers.errors), 30, "the source to reject writes")
     writers.stop()

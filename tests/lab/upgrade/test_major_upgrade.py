@@ -44,7 +44,7 @@ update "Odd ""schema"."a {table} 100%" set "it's" = 'y'"""
     refusal = cluster.fails(*UPGRADE)
     assert 'a {table} 100%" in database keybuzz: 1 rows on the source, 1 on the target' in refusal
     assert refusal.count("rows on the source,") == 1
-    assert cluster.json("upgrade", "--resync")["rows_compared"]
+    assert cluster.json("upgrade", "resync")["rows_compared"]
 
 
 def assert_changes_that_are_not_replicated_are_refused(cluster):
@@ -52,7 +52,7 @@ def assert_changes_that_are_not_replicated_are_refused(cluster):
         cluster.sql("create table late ()")
     assert "during a major version upgrade" in cluster.fails("credentials", "rotate", "app")
     cluster.sql("select lo_create(4242)")
-    assert "large objects in database keybuzz" in cluster.fails("upgrade", "--undo")
+    assert "large objects in database keybuzz" in cluster.fails("upgrade", "undo")
     cluster.sql("select lo_unlink(4242)")
 
 
@@ -107,7 +107,7 @@ def test_undo_after_a_failover_and_a_killed_cutover_keeps_every_write(cluster, c
     on_18 = cluster.sql(verifier)
     clients.reset()
 
-    assert cluster.json("upgrade", "--undo")["hosts"].keys() == {"16"}
+    assert cluster.json("upgrade", "undo")["hosts"].keys() == {"16"}
 
     assert_serves(cluster, clients, 16)
     assert clients.errors == []
@@ -162,10 +162,10 @@ def test_a_live_upgrade_ends_with_a_working_postgresql_18(cluster, clients):
     cluster.interrupt("upgrade.clone", *UPGRADE)
     assert_serves(cluster, clients, 18)
     assert len(cluster.json(*UPGRADE)["hosts"]["18"]) == 2
-    cluster.interrupt("upgrade.finish", "upgrade", "--finish")
-    assert "is being removed" in cluster.fails("upgrade", "--undo")
+    cluster.interrupt("upgrade.finish", "upgrade", "finish")
+    assert "is being removed" in cluster.fails("upgrade", "undo")
 
-    assert len(cluster.json("upgrade", "--finish")["hosts"]["18"]) == len(DB)
+    assert len(cluster.json("upgrade", "finish")["hosts"]["18"]) == len(DB)
 
     assert_serves(cluster, clients, 18)
     assert clients.errors == []
@@ -197,8 +197,8 @@ def test_a_killed_upgrade_in_place_keeps_unlogged_tables_and_its_undo_keeps_the_
     assert cluster.sql("select count(*) from pg_largeobject_metadata") == 1
     cluster.insert(table, 2)
 
-    cluster.interrupt("upgrade.abandon", "upgrade", "--undo")
-    cluster.json("upgrade", "--undo")
+    cluster.interrupt("upgrade.abandon", "upgrade", "undo")
+    cluster.json("upgrade", "undo")
 
     assert list(writable_hosts(cluster).values()) == [16]
     cluster.assert_rows_on_every_node(table, [1])

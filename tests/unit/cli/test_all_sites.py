@@ -36,7 +36,7 @@ from kbpg.inventory.load import load
 from kbpg.inventory.topology import SiteRole
 from kbpg.operations import config, standby_first
 from kbpg.operations.replace_ca import NEW_CA
-from kbpg.services.site_changes import PENDING_STATE, clear_pending, read_pending_changes, record_pending
+from kbpg.services.site_changes import clear_pending, read_pending_changes, record_pending
 from kbpg.steps.s00_credentials import CredentialsFile
 
 A, B = "a/inventory.yaml", "b/inventory.yaml"
@@ -286,11 +286,10 @@ def test_revocation_fails_if_the_inventory_lacks_an_installed_proxy(pair, revoke
     assert "proxy 192.0.2.99" in capsys.readouterr().err
 
 
-def test_a_pending_ca_is_stored_as_earlier_releases_spell_it(pair):
+def test_a_pending_ca_is_read_as_earlier_releases_spell_it(pair):
     context, _ = read_context(Options(chosen=Path("a/inventory.yaml"), capabilities=CAPABILITIES))
     site = make_cluster_runtime(context, pair.hosts, LocalHost())
-    record_pending(site, NEW_CA)
-    assert '"--finish"' in PENDING_STATE.read_all(site).get_or_none(PENDING_STATE.fact(context), "a-db").text
+    record_pending(site, replace(NEW_CA, command=("credentials", "replace-ca", "--finish")))
     assert pair.pending() == ["credentials replace-ca finish"]
     clear_pending(site, NEW_CA)
     assert pair.pending() == []

@@ -175,7 +175,7 @@ def test_step_is_selected_by_number_or_name(whole: Any, which: str) -> None:
 
 
 def test_limit_keeps_other_hosts_as_they_are(scenario: Any) -> None:
-    assert run_command_line(["apply-all", "--limit", "db-1,proxy-2"]) == 0
+    assert run_command_line(["apply-all", "--host", "db-1,proxy-2"]) == 0
     touched = {place for place, name in scenario.states if name == "directory:/opt/keybuzz"}
     assert touched == {"db-1", "proxy-2"}
 

@@ -9,9 +9,9 @@ from kbpg.common.secret import mask_secret_settings
 @pytest.mark.parametrize(
     ("line", "kept"),
     [
-        ("apply-all --limit db-1,db-2", "apply-all --limit db-1,db-2"),
+        ("apply-all --host db-1,db-2", "apply-all --host db-1,db-2"),
         ("-i a.yaml psql --host db-1 -- -c x", "-i a.yaml psql ***"),
-        ("--limit psql psql", "--limit psql psql"),
+        ("-i psql psql", "-i psql psql"),
         ("--json psql -c password", "--json psql ***"),
         ("config set work_mem=64MB ttl=30", "config set work_mem=64MB ttl=30"),
         ("config set postgresql.parameters.work_mem=1MB", "config set postgresql.parameters.work_mem=1MB"),

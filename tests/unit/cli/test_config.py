@@ -49,12 +49,6 @@ def untouched(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> Path:
             "error: 2 settings cannot be set\n  expected KEY=VALUE, got jit\n"
             "  fsync: cannot be set here: it must stay on, or a power failure can corrupt the data\n",
         ),
-        (
-            ["work_mem=1MB", "--limit", "db-1"],
-            "error: config set does not accept --limit: all nodes share the configuration\n"
-            "hint: if a host will be down for long, edit the inventory and run kbpg apply-all --host with the "
-            "other hosts\n",
-        ),
     ],
 )
 def test_invalid_setting_changes_nothing(
@@ -66,13 +60,6 @@ def test_invalid_setting_changes_nothing(
     assert sorted(said.err.splitlines()) == sorted(message.splitlines())
     assert said.out == ""
     assert untouched.read_bytes() == before
-
-
-def test_unset_rejects_limit_like_set(untouched: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run_command_line(["config", "set", "work_mem=1MB", "--limit", "db-1"]) == 2
-    expected = capsys.readouterr().err.replace("config set", "config unset")
-    assert run_command_line(["config", "unset", "work_mem", "--limit", "db-1"]) == 2
-    assert capsys.readouterr().err == expected
 
 
 def test_existing_inventory_error_is_reported_with_its_line(

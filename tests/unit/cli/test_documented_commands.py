@@ -9,9 +9,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from tests.fakes.command_line import parse, root_command
+from tests.fakes.command_line import root_command
 
-from kbpg.cli.compat_command_line import to_current_spelling
 from kbpg.common.errors import Exit
 
 ROOT = Path(__file__).parents[3]
@@ -230,20 +229,6 @@ def test_the_manual_lists_each_command_that_exits_with_3():
     assert {str(path.relative_to(package)) for path in modules} == set(SOURCES_OF_EXIT_CODE_3)
     meanings = dict(table_rows("Exit codes"))
     assert code_spans(meanings["3"]) == set().union(*SOURCES_OF_EXIT_CODE_3.values())
-
-
-def test_each_former_spelling_means_what_the_manual_says():
-    table = (ROOT / "docs/commands.md").read_text().partition(FORMER_SPELLINGS)[2]
-    rows = re.findall(r"\| `kbpg (.+)` \| `kbpg (.+)` \|", table)
-    assert rows
-    for former, current in rows:
-        translated = parse(to_current_spelling(former.split()))
-        expected = parse(current.split())
-        assert translated.command_path == expected.command_path
-        assert translated.params == expected.params
-        assert translated.obj.limit == expected.obj.limit
-        assert list(mistakes_in_page(f"`kbpg {former}`"))
-        assert not list(mistakes_in_page(f"`kbpg {current}`"))
 
 
 @pytest.mark.parametrize(

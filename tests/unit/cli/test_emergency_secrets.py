@@ -31,12 +31,12 @@ COMMANDS = (
     "pause",
     "resume",
     "restart",
-    "reinit db-2",
+    "reinit --host db-2",
     "reconnect",
     "reboot",
     "top",
     "psql",
-    "logs db-1 patroni",
+    "logs --host db-1 patroni",
     "backup list",
     "backup",
     "consensus status",
@@ -122,7 +122,7 @@ def test_a_secret_that_is_used_must_be_current_and_present(member):
     assert OPENED in member.kbpg("pause", 1)
     assert OPENED not in member.kbpg("switchover", 1)
     lose_unused_secrets(member)
-    for command in ("psql --pooled", "uri --show-password", "apply-all", "diagnose --repair"):
+    for command in ("psql --pooled", "uri --show-password", "apply-all", "diagnose repair"):
         assert "POSTGRES_APP_PASS: missing" in member.kbpg(command, 2), command
 
 

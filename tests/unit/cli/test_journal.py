@@ -81,7 +81,7 @@ LISTS: dict[str, list[str]] = {
     "all": [],
     "last": ["--last", "2"],
     "host": ["--host", "db-4"],
-    "limit": ["--limit", "proxy-1"],
+    "proxy": ["--host", "proxy-1"],
     "changes": ["--changes"],
     "changes of a host": ["--changes", "--host", "db-1"],
     "json": ["--json", "--last", "2"],
@@ -174,7 +174,7 @@ def test_exit_code_and_reason_are_recorded(
         return 0
 
     monkeypatch.setattr("kbpg.cli.applying.install.show_plan", plan)
-    assert run_command_line(["plan", "--limit", "hunter22"]) == code
+    assert run_command_line(["plan", "--host", "hunter22"]) == code
     capsys.readouterr()
     (DIRECTORY / "20261128T090000Z-plan-9.jsonl").rmdir()
     for name in DIRECTORY.glob("20261*Z-*-?.jsonl"):
@@ -182,7 +182,7 @@ def test_exit_code_and_reason_are_recorded(
     (path,) = (path for path in DIRECTORY.glob("*-plan-*.jsonl") if re.fullmatch(r".*-\d{2,}", path.stem))
     assert run_command_line(["journal", "show", path.stem, "--json"]) == 0
     shown = json.loads(capsys.readouterr().out)
-    assert (shown["exit"], shown["ending"], shown["arguments"]) == (code, ending, ["plan", "--limit", "***"])
+    assert (shown["exit"], shown["ending"], shown["arguments"]) == (code, ending, ["plan", "--host", "***"])
 
 
 def test_failure_to_record_the_exit_does_not_change_the_exit_code(

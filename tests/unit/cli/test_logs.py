@@ -84,7 +84,7 @@ def test_repetitions_are_counted_only_on_a_terminal(tmp_path, capsys, monkeypatc
 
 
 def test_one_log_is_printed_as_it_was_written(capsys):
-    assert run_command_line(["logs", "db-2", "patroni", "--level", "info"]) == 0
+    assert run_command_line(["logs", "--host", "db-2", "patroni", "--level", "info"]) == 0
     assert capsys.readouterr().out == f"{PATRONI} promoted\n"
 
 

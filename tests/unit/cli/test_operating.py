@@ -43,11 +43,11 @@ def unconnected(scenario: Any, monkeypatch: pytest.MonkeyPatch) -> None:
             ["error: proxy-2 is not a db host", "hint: db hosts: db-1, db-2, db-3"],
         ),
         (
-            ["logs", "db-1", "haproxy"],
+            ["logs", "--host", "db-1", "haproxy"],
             ["error: db-1 has no haproxy", "hint: haproxy runs on proxy-1, proxy-2; db-1 has patroni"],
         ),
         (
-            ["logs", "db-1", "patroni", "--since", "noon"],
+            ["logs", "--host", "db-1", "patroni", "--since", "noon"],
             [
                 "error: --since: not a duration or time: noon",
                 "hint: such as 10m, 1h30m, 2d, 02:30 or '2026-11-23 15:00'",
@@ -58,22 +58,11 @@ def unconnected(scenario: Any, monkeypatch: pytest.MonkeyPatch) -> None:
             ["error: --confirm tset: the cluster's name is test"],
         ),
         (
-            ["destroy", "--yes", "--limit", "db-1"],
-            ["error: destroy does not accept --limit: it removes the whole cluster"],
-        ),
-        (
-            ["switchover", "--limit", "db-1"],
-            [
-                "error: switchover does not accept --limit",
-                "hint: use --to HOST to choose the new primary",
-            ],
-        ),
-        (
             ["switchover", "--without", "proxy-3"],
             ["error: proxy-3 is not a proxy", "hint: proxies: proxy-1, proxy-2"],
         ),
         (
-            ["restart", "--limit", "proxy-1"],
+            ["restart", "--host", "proxy-1"],
             ["error: proxy-1 is not a db host", "hint: db hosts: db-1, db-2, db-3"],
         ),
         (
@@ -81,55 +70,22 @@ def unconnected(scenario: Any, monkeypatch: pytest.MonkeyPatch) -> None:
             ["error: db-4 is not a db host", "hint: db hosts: db-1, db-2, db-3"],
         ),
         (
-            ["restart", "--host", "db-1", "--limit", "db-2"],
-            [
-                "error: --host and --limit have no host in common",
-                "hint: use only one of them; for restart they mean the same",
-            ],
-        ),
-        (
             ["restart", "--without", "db-1"],
             ["error: db-1 is not a proxy", "hint: proxies: proxy-1, proxy-2"],
         ),
         (
-            ["reinit", "proxy-1"],
+            ["reinit", "--host", "proxy-1"],
             ["error: proxy-1 is not a db host", "hint: db hosts: db-1, db-2, db-3"],
         ),
         (
-            ["reinit", "db-1", "--limit", "db-1"],
-            ["error: reinit does not accept --limit: it affects only the replica that you name"],
-        ),
-        (
-            ["failover", "--to", "db-1", "--limit", "db-1"],
-            [
-                "error: failover does not accept --limit",
-                "hint: use --to HOST to choose the new primary",
-            ],
-        ),
-        (
-            ["pause", "--limit", "db-1"],
-            ["error: pause does not accept --limit: maintenance mode applies to all nodes"],
-        ),
-        (
-            ["psql", "--limit", "db-1"],
-            [
-                "error: psql does not accept --limit: it connects to one node",
-                "hint: use --host HOST to choose the node",
-            ],
-        ),
-        (
-            ["raft", "status", "--limit", "db-1"],
-            ["error: consensus status does not accept --limit: the consensus store spans all db hosts"],
-        ),
-        (
-            ["raft", "rebuild", "--without", "db-4"],
+            ["consensus", "rebuild", "--without", "db-4"],
             [
                 "error: no host db-4 in inventory.yaml, did you mean db-3?",
                 "hint: hosts: db-1, db-2, db-3, proxy-1, proxy-2",
             ],
         ),
         (
-            ["raft", "rebuild", "--without", "proxy-1"],
+            ["consensus", "rebuild", "--without", "proxy-1"],
             ["error: proxy-1 is not a db host", "hint: db hosts: db-1, db-2, db-3"],
         ),
         (
@@ -155,13 +111,6 @@ def unconnected(scenario: Any, monkeypatch: pytest.MonkeyPatch) -> None:
             [
                 "error: role reporting: not a login role in the inventory",
                 "hint: login roles: none",
-            ],
-        ),
-        (
-            ["credentials", "rotate", "app", "--limit", "db-1"],
-            [
-                "error: credentials rotate does not accept --limit: passwords apply to the whole cluster",
-                "hint: all hosts must be reachable, because a new password is verified on each",
             ],
         ),
     ],
@@ -195,7 +144,7 @@ def test_interrupted_rotation_is_reported(capsys: Capture) -> None:
 
 
 def test_nothing_to_resume_is_no_error(capsys: Capture) -> None:
-    assert run_command_line(["credentials", "rotate", "--resume"]) == 0
+    assert run_command_line(["credentials", "resume-rotation"]) == 0
     assert capsys.readouterr().out == "there is no interrupted rotation: nothing to do\n"
 
 
@@ -220,12 +169,11 @@ def test_help_shows_usage_and_global_options(command: str, capsys: Capture) -> N
     ("words", "chosen"),
     [
         ([], ["db-1", "db-2", "db-3"]),
-        (["--limit", "db-2"], ["db-2"]),
         (["--host", "db-2"], ["db-2"]),
-        (["--limit", "db-3,db-2", "--host", "db-3", "--host", "db-1"], ["db-3"]),
+        (["--host", "db-3,db-1", "--host", "db-3"], ["db-1", "db-3"]),
     ],
 )
-def test_restart_treats_limit_like_host(
+def test_restart_selects_hosts_in_the_order_of_the_inventory(
     words: list[str], chosen: list[str], scenario: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[Any] = []

@@ -1,13 +1,11 @@
 """Global options before and after the command name, help, usage errors, and `kbpg uri`."""
 
-import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from syrupy.assertion import SnapshotAssertion
-from tests.fakes.command_line import required_words
 
 from kbpg.__main__ import run_command_line
 from kbpg.capabilities.registry import CAPABILITIES
@@ -37,8 +35,6 @@ def seen(monkeypatch: pytest.MonkeyPatch) -> list[Options]:
     [
         (["-i", "other.yaml"], "inventory_path", Path("other.yaml")),
         (["--inventory=other.yaml"], "inventory_path", Path("other.yaml")),
-        (["--limit", "a,b", "--limit", "c"], "limit", frozenset("abc")),
-        (["--limit", " a , b,"], "limit", frozenset("ab")),
         (["--json"], "json", True),
         (["-v"], "verbose", 1),
         (["-vv"], "verbose", 2),
@@ -76,13 +72,9 @@ def test_first_screen_of_the_help_shows_the_daily_commands(
 
 
 def test_options_on_both_sides_add_up(seen: list[Options]) -> None:
-    assert (
-        run_command_line(["-i", "a.yaml", "--limit", "a", "-v", "--json", "plan", "-v", "--limit", "b", "-y"])
-        == 0
-    )
+    assert run_command_line(["-i", "a.yaml", "-v", "--json", "plan", "-v", "-y"]) == 0
     options = seen[0]
     assert options.inventory_path == Path("a.yaml")
-    assert options.limit == {"a", "b"}
     assert (options.verbose, options.json, options.yes) == (2, True, True)
 
 
@@ -113,27 +105,6 @@ def test_help(path: tuple[str, ...], scenario: Any, capsys: Capture, snapshot: S
     assert captured.err == ""
 
 
-WHOLE = [
-    (path, below)
-    for path, below in _commands(build_root_command(CAPABILITIES))
-    if path and below.callback and " ".join(path) not in {*COMMANDS_WITH_LIMIT, "backup"}
-]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("path", "below"), WHOLE, ids=[" ".join(path) for path, _ in WHOLE])
-def test_command_without_limit_rejects_it_and_omits_it_from_help(
-    path: tuple[str, ...], below: Any, capsys: Capture
-) -> None:
-    words = required_words(below)
-    for line in (["--limit", "db-1", *path, *words], [*path, *words, "--limit", "db-1"]):
-        assert run_command_line(line) == 2
-        first = capsys.readouterr().err.splitlines()[0]
-        assert re.fullmatch(f"error: {path[0]}[a-z -]* does not accept --limit(: .+)?", first)
-    assert run_command_line([*path, "--help"]) == 0
-    assert "--limit" not in capsys.readouterr().out
-
-
 def test_commands_with_limit_exist_and_list_it_in_help(capsys: Capture) -> None:
     assert {" ".join(path) for path in COMMANDS} >= COMMANDS_WITH_LIMIT
     for name in sorted(COMMANDS_WITH_LIMIT):
@@ -151,7 +122,8 @@ def test_commands_with_limit_exist_and_list_it_in_help(capsys: Capture) -> None:
         ["step"],
         ["step", "9"],
         ["step", "harpoxy"],
-        ["plan", "--limit", "db-9"],
+        ["plan", "--host", "db-9"],
+        ["destroy", "--yes", "--host", "db-1"],
         ["uri", "--direct", "--pooled"],
         ["-i", "missing.yaml", "plan"],
         ["lab", "nope"],

@@ -112,7 +112,7 @@ def test_a_time_is_in_the_past() -> None:
     ("arguments", "message"),
     [
         ("", "expected one of"),
-        ("--to 1m --undo", "no such option: --to"),
+        ("undo --to 1m", "no such option: --to"),
         ("--from other.yaml --from-nothing", "expected one of"),
         ("--from-nothing --repository-time 1h", "--repository-time requires"),
         ("--to 2h --repository-time 1h", "--repository-time requires"),

@@ -159,7 +159,7 @@ def test_measurements_that_may_belong_to_another_cluster_are_omitted(
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (["--limit", "db-1"], "validate does not accept --limit: it applies to the whole cluster"),
+        (["--host", "db-1"], "no such option: --host"),
         (["--report", "inventory.yaml"], "inventory.yaml: file exists"),
     ],
 )

@@ -24,7 +24,7 @@ OLD = (
 
 
 def written(directory: Path, *, code: int | None = 0, ending: str = "") -> RunRecord:
-    about = run_metadata(["apply-all", "--limit", "db-1", "hunter22"], Path("inventory.yaml"))
+    about = run_metadata(["apply-all", "--host", "db-1", "hunter22"], Path("inventory.yaml"))
     journal = Journal(directory, "apply-all", Redactor([Secret("hunter22")]), about)
     with journal:
         journal.record("db-1", ["read", "date"], status=0, seconds=0.25)
@@ -41,7 +41,7 @@ def test_run_metadata_and_exit_status_are_read_back(tmp_path: Path, monkeypatch:
     assert record.who is not None
     assert record.who.count("@") == 1
     assert (record.sudo_user, record.kbpg, record.command) == ("alice", kbpg_version(), "apply-all")
-    assert record.arguments == ("apply-all", "--limit", "db-1", "***")
+    assert record.arguments == ("apply-all", "--host", "db-1", "***")
     assert record.inventory == str(Path.cwd() / "inventory.yaml")
     assert (record.code, record.ending) == (1, "db-2: no answer with ***")
     assert (record.hosts, record.modifying_command_count, record.damaged, record.running) == (

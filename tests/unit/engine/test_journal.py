@@ -48,14 +48,14 @@ def test_a_command_is_one_line(tmp_path: Path) -> None:
 def test_file_and_directory_are_private(tmp_path: Path) -> None:
     mask = os.umask(0)
     try:
-        with Journal(tmp_path / "a" / "journal", "step 03 --limit x/y", Redactor()) as journal:
+        with Journal(tmp_path / "a" / "journal", "step 03 --host x/y", Redactor()) as journal:
             journal.record("db-1", ["true"], status=0, seconds=0)
     finally:
         os.umask(mask)
     assert journal.path is not None
     assert stat.S_IMODE(journal.path.stat().st_mode) == 0o600
     assert stat.S_IMODE(journal.path.parent.stat().st_mode) == 0o700
-    assert journal.path.name.endswith(f"-step-03-limit-x-y-{os.getpid()}.jsonl")
+    assert journal.path.name.endswith(f"-step-03-host-x-y-{os.getpid()}.jsonl")
 
 
 def test_run_without_commands_creates_no_file(tmp_path: Path) -> None:

@@ -135,6 +135,6 @@ def test_findings_can_be_limited_to_one_host(cluster: Show, capsys: Capture) -> 
     cluster(scenario)
     assert run_command_line(["diagnose", "--host", "proxy-2", "--json"]) == Exit.DIFFERS
     assert {f["host"] for f in json.loads(capsys.readouterr().out)["findings"]} == {"proxy-2", "cluster"}
-    assert run_command_line(["diagnose", "--limit", "proxy-1"]) == Exit.OK
+    assert run_command_line(["diagnose", "--host", "proxy-1"]) == Exit.OK
     assert run_command_line(["diagnose", "--host", "proxy-9"]) == Exit.INPUT
     assert "did you mean proxy-" in capsys.readouterr().err

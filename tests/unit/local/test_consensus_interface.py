@@ -23,9 +23,8 @@ EXEMPT = (
     "inventory/rules/ports.py",
     "inventory/rules/external_services.py",
     "services/external_etcd.py",
-    "cli/compat_command_line.py",
 )
-"""The inventory's validation, an implementation that recognizes its own results, and the former command `raft`."""
+"""The inventory's validation, and an implementation that recognizes its own results."""
 
 
 def operands(node):

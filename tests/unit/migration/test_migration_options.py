@@ -27,7 +27,9 @@ URI = "postgresql://owner@old.example/shop"
         (["upgrade", "finish", "--force"], "no such option: --force"),
         (["import", "--cutover", "postgresql://owner:hunter2@old.example/shop"], "no such option: --cutover"),
         (["import", "start", URI], "KBPG_SOURCE_PASSWORD is not set"),
-        (["import", "postgresql://owner:hunter2@old.example/shop"], "contains a password"),
+        (["import", "start", "postgresql://owner:hunter2@old.example/shop"], "contains a password"),
+        (["import", "postgresql://owner:hunter2@old.example/shop"], "expected a command before"),
+        (["import", "host=old.example password=hunter2"], "expected a command before"),
     ],
 )
 def test_usage_errors(words, message, tmp_path):

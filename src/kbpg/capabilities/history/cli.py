@@ -340,19 +340,15 @@ def _show_live_statement(command: _Command, queryid: int) -> json_output.Documen
 
 @queries_app.command("reset")
 @declares(RESET_NEEDS)
-def reset_queries(
-    ctx: typer.Context,
-    by: Annotated[str, typer.Option("--by", hidden=True, help="Only repeated in the JSON output.")] = "total",
-) -> None:
+def reset_queries(ctx: typer.Context) -> None:
     """Reset the statement statistics on the primary.
 
     The query history is kept.
     """
     options: Options = ctx.obj
-    _parse_sort_order(by)
     with open_command(options, "queries", RESET_NEEDS) as (console, _, runtime):
         reset_live_statements(runtime, find_primary(runtime))
-    console.report({"by": by, "statements": []}, [Line("the statistics were reset", Style.GOOD)])
+    console.report({"by": "total", "statements": []}, [Line("the statistics were reset", Style.GOOD)])
 
 
 def _parse_sort_order(by: str) -> SortOrder:

@@ -14,7 +14,7 @@ from kbpg.cli import output
 from kbpg.cli.applying.all_sites import AllSites, Target, open_all_sites, whole_system_command
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
-from kbpg.cli.options import CONFIG_SET_LIMIT_HINT, command_group, secrets_in_assignments
+from kbpg.cli.options import command_group, secrets_in_assignments
 from kbpg.cli.output import StepPrinter, suggested_command
 from kbpg.cli.session import Session
 from kbpg.cli.session_setup import (
@@ -151,7 +151,8 @@ def _prepare_updates(
             "config set",
             SET_NEEDS,
             preparation=ExplainUnreachable(
-                f"config set needs all hosts to be reachable; {CONFIG_SET_LIMIT_HINT}"
+                "config set needs all hosts to be reachable; if a host will be down for long, edit the inventory "
+                "and run kbpg apply-all --host with the other hosts"
             ),
         )
         session = stack.enter_context(opening)

@@ -18,7 +18,7 @@ from kbpg.cli.applying.apply_run import Applied, ApplyRequest
 from kbpg.cli.building import credentials_files
 from kbpg.cli.console import Console, Line, Style, print_unmasked, require_confirmation
 from kbpg.cli.declarations import declares
-from kbpg.cli.options import ROTATION_NEEDS_ALL_HOSTS, WithoutLostHostOption, command_group
+from kbpg.cli.options import WithoutLostHostOption, command_group
 from kbpg.cli.output import StepPrinter, format_skipped_hosts
 from kbpg.cli.session import Session, UserInteraction, open_session, read_context
 from kbpg.cli.session_setup import open_session_with_spinner
@@ -46,6 +46,8 @@ from kbpg.operations.credential_recovery import APP_PASSWORD, RecoveredSecrets
 from kbpg.operations.rotation_series import BOTH_FILES_KEPT, Operator, RotationSeries, SiteSession
 from kbpg.services.site_changes import SharedChange
 from kbpg.steps.rotation import certificate_steps
+
+ROTATION_NEEDS_ALL_HOSTS = "all hosts must be reachable, because a new password is verified on each"
 
 app = command_group("Show, set, rotate, recover and encrypt passwords, and renew certificates.")
 app.add_typer(credentials_files.app)

@@ -75,7 +75,7 @@ def repair(ctx: typer.Context) -> None:
     terminal = sys.stdin.isatty()
     with Console.from_options(options) as console:
         console.show_spinner("connecting to the hosts")
-        with open_cli_session(options, console, "diagnose --repair", REPAIR_NEEDS) as session:
+        with open_cli_session(options, console, "diagnose repair", REPAIR_NEEDS) as session:
             console.show_spinner("reading the hosts")
             guide = repairs.ConsoleRepairPrompter(console, options, terminal=terminal)
             diagnosis, attempts = repairs.create_repair_loop(session, options, console, guide).run()

@@ -239,7 +239,7 @@ def list_runs(
             raise UsageError("options must come after show", hint="kbpg journal show RUN --host HOST")
         return
 
-    hosts = frozenset((*split_host_names(host), *ctx.obj.limit))
+    hosts = frozenset(split_host_names(host))
     show_runs(ctx.obj, last=last, hosts=hosts, changes=changes)
 
 
@@ -258,7 +258,7 @@ def show(
     Secrets are masked, and standard input is never recorded. Long commands are truncated unless -v is given.
     """
 
-    hosts = frozenset((*split_host_names(host), *ctx.obj.limit))
+    hosts = frozenset(split_host_names(host))
     options: Options = ctx.obj
     names = _journal_file_names(options)
     ids = [name.removesuffix(".jsonl") for name in names]

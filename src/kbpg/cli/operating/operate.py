@@ -1,7 +1,7 @@
 """`kbpg switchover`, `failover`, `restart`, `reinit`, `reconnect`, `pause` and `resume`."""
 
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Annotated, Any
@@ -106,7 +106,7 @@ def restart_postgresql(
 ) -> int:
     """Restart PostgreSQL on these db hosts, or on all, and return the exit code."""
     inventory = load(options.inventory_path)
-    chosen = _select_db_hosts(inventory, hosts, options.limit)
+    chosen = _select_db_hosts(inventory, hosts)
     _require_known_proxies(inventory, without)
     with open_command(options, "restart", SWITCHOVER_NEEDS) as (console, session, runtime):
         _require_proxies_reachable(session, without)
@@ -119,17 +119,11 @@ def restart_postgresql(
     return int(Exit.FAILED if done.problems else Exit.OK)
 
 
-def _select_db_hosts(inventory: Inventory, hosts: Sequence[str], limit: Collection[str]) -> list[str]:
-    """Return the db hosts selected by both --host and --limit; an option that is absent selects all."""
-    for name in (*hosts, *sorted(limit)):
+def _select_db_hosts(inventory: Inventory, hosts: Sequence[str]) -> list[str]:
+    """Return these db hosts, or all if there are none, in the inventory's order."""
+    for name in hosts:
         inventory.require_db_host(name)
-    chosen = [n for n in map(str, inventory.db) if n in (hosts or (n,)) and n in (limit or (n,))]
-    if not chosen:
-        raise UsageError(
-            "--host and --limit have no host in common",
-            hint="use only one of them; for restart they mean the same",
-        )
-    return chosen
+    return [name for name in map(str, inventory.db) if not hosts or name in hosts]
 
 
 def _require_known_proxies(inventory: Inventory, without: Sequence[str]) -> None:
