@@ -20,6 +20,7 @@ nav:
       - health.md
       - production.md
       - layouts.md
+      - install.md
       - hetzner.md
       - applications.md
       - connecting.md

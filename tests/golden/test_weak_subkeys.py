@@ -1,4 +1,4 @@
-"""The check for weak subkeys in docs/backup.md, as printed, on repositories of the real pgBackRest."""
+"""The check for weak subkeys in CHANGELOG.md, as printed, on repositories of the real pgBackRest."""
 
 import base64
 import subprocess
@@ -11,7 +11,7 @@ from tests.golden.test_pgbackrest import NEWEST, OLDEST
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(900)]
 
 AFFECTED, FIXED = OLDEST, NEWEST
-MANUAL = Path(__file__).parents[2] / "docs/backup.md"
+CHANGELOG = Path(__file__).parents[2] / "CHANGELOG.md"
 PATHS = {HOST: "/repository", SFTP: "/srv/sftp"}
 OK = "WAL ok, backups ok"
 
@@ -23,8 +23,8 @@ def node(request, tmp_path):
 
 
 def check(node):
-    """Return the lines that the manual's command prints, without the name of the cluster's own stanza."""
-    section = MANUAL.read_text().partition("## Check for weak encryption subkeys")[2]
+    """Return the lines that the changelog's command prints, without the name of the cluster's own stanza."""
+    section = CHANGELOG.read_text().partition("## Check for weak encryption subkeys")[2]
     command = section.split("```")[1].replace("--interactive pgbackrest", f"--interactive {node.name}")
     done = subprocess.run(["sh", "-c", command], capture_output=True, text=True, timeout=200, check=True)
     assert done.stderr == ""

@@ -13,6 +13,7 @@ TESTED_FILES = (
     "*.lock",
     "*.yaml",
     "README.md",
+    "CHANGELOG.md",
     "src",
     "templates",
     "tests",

@@ -65,7 +65,8 @@ def test_pgvector_keeps_its_own_notice() -> None:
     assert notices(running("2.55.1"))[""].remedy.startswith("set versions.pgvector")
 
 
-def test_the_remedy_names_sections_of_the_manual() -> None:
-    sections = re.findall(r"docs/backup\.md#([\w-]+)", notices(running("2.55.1"))["pgbackrest"].remedy)
+def test_the_remedy_names_sections_that_exist() -> None:
+    sections = re.findall(r"([\w/]+\.md)#([\w-]+)", notices(running("2.55.1"))["pgbackrest"].remedy)
     assert len(sections) == 2
-    assert set(sections) <= anchors(Path(__file__).parents[3] / "docs/backup.md")
+    for page, section in sections:
+        assert section in anchors(Path(__file__).parents[3] / page)

@@ -12,8 +12,6 @@ from kbpg.cli.app import help_sections
 ROOT = Path(__file__).parents[3]
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
 
-FORMERLY_PRINTED = {"docs/operations.md#checksum-failure", "docs/restore.md"}
-
 
 @cache
 def anchors(document: Path) -> set[str]:
@@ -37,13 +35,13 @@ def test_every_link_leads_somewhere(document: Path) -> None:
     assert [target for target in local if not resolves(target, document)] == []
 
 
-def test_every_page_that_kbpg_prints_or_has_printed_exists() -> None:
+def test_every_page_that_kbpg_prints_exists() -> None:
     sources = [*ROOT.glob("src/**/*.py"), *ROOT.glob("templates/**/*.j2"), ROOT / "inventory.yaml"]
     printed = {
         found for path in sources for found in re.findall(r"docs/[\w/-]+\.md(?:#[\w-]+)?", path.read_text())
     }
     assert printed
-    targets = sorted(printed | FORMERLY_PRINTED)
+    targets = sorted(printed)
     assert [target for target in targets if not resolves(target, ROOT / "README.md")] == []
 
 

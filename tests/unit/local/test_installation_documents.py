@@ -1,4 +1,4 @@
-"""The requirements and the instructions for Hetzner agree with the code and with the other pages."""
+"""The requirements and the installation guides agree with the code and with the other pages."""
 
 import json
 import re
@@ -64,18 +64,23 @@ def test_each_server_is_attached_before_it_starts():
 
 
 def test_the_controller_is_set_up_before_it_is_used():
-    (installation,) = (each for each in blocks("README.md", "sh") if "pip install" in each)
     steps = [
         "--public-key-from-file controller_key.pub",
         "scp controller_key",
         "hcloud server ssh controller",
-        "uv python install 3.15",
         "hcloud context create",
-        installation,
+        "install.md#install-python",
+        "install.md#install-kbpg",
         "ssh root@10.0.0.120",
         "kbpg init",
+        "install.md#build-the-cluster",
     ]
     assert re.search(".*".join(map(re.escape, steps)), page("docs/hetzner.md"), re.DOTALL)
+
+
+def test_the_guide_installs_kbpg_as_the_readme_does():
+    (installation,) = (each for each in blocks("README.md", "sh") if "pip install" in each)
+    assert installation in page("docs/install.md")
 
 
 @pytest.mark.external

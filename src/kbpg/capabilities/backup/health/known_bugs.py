@@ -35,7 +35,7 @@ def check_pgbackrest_known_bugs(snapshot: Snapshot) -> Iterable[Observation]:
             why="this happens if OpenSSL gets no random data, which is rare; whoever guesses such a subkey can "
             "read backups or WAL without BACKUP_KEY, and an update does not replace it",
             remedy="update pgBackRest (docs/backup.md#change-the-pgbackrest-version), "
-            "then check the repositories (docs/backup.md#check-for-weak-encryption-subkeys)",
+            "then check the repositories (CHANGELOG.md#check-for-weak-encryption-subkeys)",
             subject="pgbackrest",
         )
 
