@@ -601,7 +601,7 @@ class Scenario:
             "default privileges": tuple(
                 ("kb_admin", "public", kind, "kb_app", right)
                 for kind in ("tables", "sequences")
-                for right in privileges_in_version(kind, self.context.inventory.versions.postgresql)
+                for right in privileges_in_version(kind, self.context.inventory.versions.major)
             ),
             "pg_rewind privileges": ((True,) * 4,),
             "settings of roles and databases": (

@@ -9,6 +9,7 @@ from kbpg.engine.capability import Capabilities
 from kbpg.engine.transport.host import format_ssh_command
 from kbpg.engine.transport.sql import Login
 from kbpg.engine.transport.trust import TlsState
+from kbpg.inventory.majors import MAJOR_VERSIONS, MajorVersion
 from kbpg.inventory.topology import Topology
 from kbpg.inventory.types import POOLER_ROLE
 from kbpg.on_host.own_sessions import (
@@ -103,10 +104,10 @@ class Context:
         return sibling.major if sibling and sibling.serves_clients else self.inventory.versions.postgresql
 
     @property
-    def oldest_major(self) -> int:
+    def oldest_major(self) -> MajorVersion:
         """Return the oldest PostgreSQL version that the proxies may come to route to."""
         own = self.inventory.versions.postgresql
-        return min(own, self.sibling.major) if self.sibling else own
+        return MAJOR_VERSIONS[min(own, self.sibling.major) if self.sibling else own]
 
     def make_login(self, user: str, field: str, database: str, port: int) -> Login:
         """Return a login with the password in the credentials' `field`, and the previous one as a fallback."""

@@ -17,6 +17,7 @@ from kbpg.inventory.document import (
     format_value,
     validate_printable,
 )
+from kbpg.inventory.majors import MAJOR_VERSIONS, MajorVersion, format_choices
 from kbpg.inventory.pooler_processes import (
     MAX_PGBOUNCER_PROCESSES,
 )
@@ -261,13 +262,19 @@ class Versions(Section):
 
     postgresql: int = Field(
         16,
-        description="PostgreSQL major version: 16, 17, 18 or 19; after install, only kbpg upgrade changes it",
+        description="PostgreSQL major version, with the last year of its upstream support: "
+        + format_choices(f"{each.number} ({each.last_year_of_support})" for each in MAJOR_VERSIONS.values())
+        + "; after install, only kbpg upgrade changes it",
     )
     patroni: Release = Field(
         "5.0.0",
         description="Patroni version, from 3.3.6 to 5.x. Releases before 5.0.0 can lose acknowledged commits",
     )
-    pgvector: Release = Field("0.8.7", description="pgvector version")
+    pgvector: Release = Field(
+        "0.8.7",
+        description="pgvector version. The oldest with a public image is "
+        + ", ".join(f"{each.oldest_pgvector_image} for {each.number}" for each in MAJOR_VERSIONS.values()),
+    )
     pgbackrest: Release | None = Field(
         None,
         description="pgBackRest version, 2.55.1 or newer (null: the newest that passes a self-test, which the "
@@ -276,6 +283,10 @@ class Versions(Section):
     python: PythonRelease = Field(
         "3.12", description="Python version in the Patroni image, 3.11 to 3.14, in quotes"
     )
+
+    @property
+    def major(self) -> MajorVersion:
+        return MAJOR_VERSIONS[self.postgresql]
 
 
 UNPATCHED_MIN_TTL = 20

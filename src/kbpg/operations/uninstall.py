@@ -21,7 +21,7 @@ from kbpg.engine.facts import Fact, Facts, NotKnown, merge_facts
 from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Writer
 from kbpg.inventory.hosts import Role
-from kbpg.inventory.rules.versions import SUPPORTED_POSTGRESQL
+from kbpg.inventory.majors import MAJOR_VERSIONS
 from kbpg.inventory.types import METRICS_ROLE, POOLER_ROLE, STREAM_ROLE
 from kbpg.operations.consensus import store_operations
 from kbpg.services import pgbouncer
@@ -191,7 +191,7 @@ def _image_names(context: Context) -> tuple[str, ...]:
         prometheus_image(context),
         log_shipper_image(context),
     )
-    names = (*map(patroni_image_name, SUPPORTED_POSTGRESQL), *(image.name for image in images))
+    names = (*map(patroni_image_name, MAJOR_VERSIONS), *(image.name for image in images))
     return tuple(tag for name in names for tag in (name, previous_image_name(name)))
 
 

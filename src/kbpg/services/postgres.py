@@ -140,7 +140,7 @@ def compute_parameters(
     own = {name: _bool_to_on_off(value) for name, value in inventory.postgresql.parameters.items()}
     computed = {
         **FIXED_PARAMETERS,
-        **_parameters_of_major_version(inventory),
+        **inventory.versions.major.parameters,
         **_archiving_parameters(inventory),
         **extension_settings(inventory),
         "max_connections": max_connections(inventory, connections),
@@ -167,11 +167,6 @@ def split_libraries(setting: object) -> dict[str, str]:
     """Return the entries of shared_preload_libraries as written, by their name without `$libdir/` and `.so`."""
     entries = (each.strip() for each in str(setting).split(","))
     return {re.sub(r"^[\"']*(\$libdir/)?|(\.so)?[\"']*$", "", each): each for each in entries if each}
-
-
-def _parameters_of_major_version(inventory: Inventory) -> dict[str, Parameter]:
-    """PostgreSQL 19 needs twice the value for as many locks, but Patroni overrides its new default with the old."""
-    return {"max_locks_per_transaction": 128} if inventory.versions.postgresql >= 19 else {}
 
 
 def _archiving_parameters(inventory: Inventory) -> dict[str, Parameter]:

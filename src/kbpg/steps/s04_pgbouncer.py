@@ -108,7 +108,7 @@ def _pgbouncer_resources(context: Context, host: Host, *, adopting: bool) -> lis
         "pgbouncer/fallback.ini.j2",
         inventory=context.inventory,
         host=host,
-        tracks_search_path=_tracks_search_path(context),
+        tracks_search_path=context.oldest_major.reports_search_path,
     )
     check = None if adopting else _validate_config  # it needs kbpg's own container
     files = [
@@ -191,7 +191,7 @@ def _render_ini(context: Context, host: Host, clients: int) -> bytes:
         inventory=context.inventory,
         host=host,
         tls=context.tls,
-        tracks_search_path=_tracks_search_path(context),
+        tracks_search_path=context.oldest_major.reports_search_path,
         clients=clients,
     ).encode()
 
@@ -239,16 +239,11 @@ def without_listeners(ini: bytes) -> bytes:
     return re.sub(rb"^(listen_addr|unix_socket_dir) =.*", rb"\1 =", ini, flags=re.MULTILINE)
 
 
-def _tracks_search_path(context: Context) -> bool:
-    """PgBouncer can track only what the server reports, which includes search_path since PostgreSQL 18."""
-    return context.oldest_major >= 18
-
-
 def _container_spec(context: Context, host: Host) -> ContainerSpec:
     image = pgbouncer_image(context)
     ports = context.inventory.ports
     # PgBouncer reads track_extra_parameters only at startup
-    tracks = " tracks search_path" if _tracks_search_path(context) else " tracks"
+    tracks = " tracks search_path" if context.oldest_major.reports_search_path else " tracks"
     return ContainerSpec(
         name=PGBOUNCER,
         image=image.name,

@@ -318,7 +318,7 @@ def test_postgresql_19_gets_its_own_default_for_locks(major: int, locks: int | N
     assert postgres.compute_parameters(GB, 1, inventory).get("max_locks_per_transaction") == locks
 
 
-@pytest.mark.parametrize(("pgvector", "workers"), [("0.8.1", 0), ("0.7.4", 0), ("0.8.2", 4), ("0.10.0", 4)])
+@pytest.mark.parametrize(("pgvector", "workers"), [("0.8.1", 0), ("0.8.0", 0), ("0.8.2", 4), ("0.10.0", 4)])
 def test_parallel_index_builds_are_off_while_pgvector_overflows(pgvector: str, workers: int) -> None:
     inventory = changed(versions={"pgvector": pgvector})
     assert postgres.compute_parameters(GB, 8, inventory)["max_parallel_maintenance_workers"] == workers

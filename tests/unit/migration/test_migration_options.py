@@ -23,7 +23,7 @@ URI = "postgresql://owner@old.example/shop"
     ("words", "message"),
     [
         (["upgrade"], "expected --to VERSION or a subcommand"),
-        (["upgrade", "--to", "20"], "--to: expected 17, 18 or 19, got 20"),
+        (["upgrade", "--to", "99"], "--to: expected 17, 18 or 19, got 99"),
         (["upgrade", "finish", "--force"], "no such option: --force"),
         (["import", "--cutover", "postgresql://owner:hunter2@old.example/shop"], "no such option: --cutover"),
         (["import", "start", URI], "KBPG_SOURCE_PASSWORD is not set"),

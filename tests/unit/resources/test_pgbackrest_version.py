@@ -9,8 +9,8 @@ from kbpg.capabilities.backup.resources.version import InstallableVersion, Versi
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import CLUSTER
 from kbpg.engine.transport.host import Output
+from kbpg.inventory.majors import MAJOR_VERSIONS
 from kbpg.inventory.pgbackrest import OLDEST_CHOSEN
-from kbpg.inventory.rules.versions import OLDEST_COMPONENTS
 from kbpg.services.docker import ContainersFact
 from kbpg.services.machine import Disk, DiskFact
 from kbpg.services.pgbackrest_version import NODE_VERSION, SERVICE_VERSION, installed_versions
@@ -93,7 +93,8 @@ def test_only_a_pin_is_part_of_the_images_identity():
 
 
 def test_a_new_clusters_version_suits_every_postgresql():
-    assert max(each.get("pgbackrest", "") for each in OLDEST_COMPONENTS.values()) <= OLDEST_CHOSEN
+    required = (each.oldest_components.get("pgbackrest", "") for each in MAJOR_VERSIONS.values())
+    assert max(required) <= OLDEST_CHOSEN
 
 
 @pytest.mark.parametrize("running", [None, OLD])

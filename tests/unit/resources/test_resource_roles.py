@@ -24,6 +24,7 @@ from kbpg.engine.model import ABSENT, CLUSTER, Placed, Resource, Status
 from kbpg.engine.transport.host import Reader
 from kbpg.engine.transport.sql import Login
 from kbpg.inventory.load import parse
+from kbpg.inventory.majors import MAJOR_VERSIONS
 from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.files import FileFact
 from kbpg.services.patroni import NodeFact
@@ -492,7 +493,7 @@ def test_owner_is_granted_access_to_objects_that_others_create(statements: list[
         (name, schema, kind, "shop_owner", each)
         for name, schema in makers
         for kind, rights in kinds.items()
-        for each in privileges_in_version(rights, 16)
+        for each in privileges_in_version(rights, MAJOR_VERSIONS[16])
         if not (schema and kind == "schemas")
     ]
     schemas = (("public", "pg_database_owner"), ("sales", "shop_owner"))

@@ -6,10 +6,10 @@ from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.soak import checks
 from kbpg.drills.soak.state import Event, Soak, skip_reason_without_logical_wal
 from kbpg.drills.workloads.impact import Impact
+from kbpg.inventory.majors import MAJOR_VERSIONS
 from kbpg.inventory.model import Inventory
 
-UPGRADE_TARGETS = (17, 18)
-"""Those for which the public base image is known to exist."""
+UPGRADE_TARGETS = [each.number for each in MAJOR_VERSIONS.values() if each.is_soak_upgrade_target]
 
 
 def _upgrade_and_undo(soak: Soak, random: Random) -> str:

@@ -13,10 +13,12 @@ from kbpg.cli.options import command_group
 from kbpg.common.errors import KbpgError
 from kbpg.drills.lab import lab
 from kbpg.drills.lab.docker import parse_subnet
+from kbpg.drills.lab.images import DEFAULT_MAJOR
 from kbpg.drills.lab.profiles import profile_named
 from kbpg.drills.lab.standby import add_standby_site
 from kbpg.engine.needs import NO_SESSION
 from kbpg.inventory.consensus import NewConsensus
+from kbpg.inventory.majors import MAJOR_VERSIONS, format_choices
 
 app = command_group("Disposable hosts in containers on this machine, for trying kbpg.")
 
@@ -38,7 +40,7 @@ def up(
     postgresql: Annotated[
         int | None,
         typer.Option(
-            help="PostgreSQL version: 16 (the default), 17, 18 or 19. "
+            help=f"PostgreSQL version: {format_choices(MAJOR_VERSIONS)}; by default {DEFAULT_MAJOR}. "
             "A running lab only gets the image, for an upgrade.",
             metavar="MAJOR",
         ),

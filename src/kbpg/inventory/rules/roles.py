@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 
 from kbpg.inventory.access_rules import access_of, groups_of
 from kbpg.inventory.document import Loc, format_value
+from kbpg.inventory.majors import MAJOR_VERSIONS
 from kbpg.inventory.model import PLACEHOLDER_NAME_PREFIX, Inventory
 from kbpg.inventory.rules.registry import Violation, find_duplicates, rule
 from kbpg.inventory.types import RESERVED_ROLES
@@ -22,12 +23,16 @@ ALLOWED_PREDEFINED_ROLES = frozenset(
     }
 )
 """PostgreSQL 16's predefined roles (manual, 22.5) that a role may be a member of."""
-NEWER_PREDEFINED_ROLES = {"pg_maintain": 17, "pg_signal_autovacuum_worker": 18}
-"""Those that later major versions added."""
 SUPERUSER_EQUIVALENT_ROLES = frozenset(
     {"pg_execute_server_program", "pg_read_server_files", "pg_write_server_files"}
 )
 """The predefined roles whose members can gain superuser privileges (same section of the manual)."""
+
+
+def _major_version_that_added(role: str) -> int | None:
+    versions = (each.number for each in MAJOR_VERSIONS.values() if role in each.newer_predefined_roles)
+    return min(versions, default=None)
+
 
 DATABASE_ACCESS_LEVELS = ("connect", "create", "none")
 SCHEMA_ACCESS_LEVELS = ("read", "write", "create", "none")
@@ -105,7 +110,7 @@ def check_memberships(inventory: Inventory) -> Iterator[Violation]:
             place: Loc = ("roles", index, "member_of", position)
             if group in SUPERUSER_EQUIVALENT_ROLES or group == c.superuser:
                 yield place, f"members of {group} can become superuser"
-            elif since := NEWER_PREDEFINED_ROLES.get(group):
+            elif since := _major_version_that_added(group):
                 if inventory.versions.postgresql < since:
                     yield place, f"{group} requires PostgreSQL {since} or newer"
             elif group not in known | ALLOWED_PREDEFINED_ROLES:

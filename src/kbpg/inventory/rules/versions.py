@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from kbpg.inventory.document import version_tuple
+from kbpg.inventory.majors import MAJOR_VERSIONS, format_choices
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.rules.registry import Violation, find_duplicates, rule
 
@@ -12,13 +13,6 @@ def check_apt_sources(inventory: Inventory) -> Iterator[Violation]:
     yield from find_duplicates(("build", "apt_sources"), (each.name for each in inventory.build.apt_sources))
 
 
-SUPPORTED_POSTGRESQL = (16, 17, 18, 19)
-OLDEST_COMPONENTS = {
-    17: {"pgvector": "0.7.4"},
-    18: {"pgvector": "0.8.1", "patroni": "4.0.7"},
-    19: {"pgvector": "0.8.6", "patroni": "4.1.6", "pgbackrest": "2.60.0"},
-}
-"""By major version of PostgreSQL: the oldest versions that support it, by their key under `versions`."""
 OLDEST_PATRONI = "3.3.6"
 """The oldest version that kbpg installs. tests/patroni runs every release since."""
 
@@ -29,19 +23,40 @@ FIXED_HNSW = (0, 8, 2)
 @rule()
 def check_postgresql_version(inventory: Inventory) -> Iterator[Violation]:
     version = inventory.versions.postgresql
-    if version not in SUPPORTED_POSTGRESQL:
-        yield ("versions", "postgresql"), f"expected 16, 17, 18 or 19, got {version}"
+    if version not in MAJOR_VERSIONS:
+        yield ("versions", "postgresql"), f"expected {format_choices(MAJOR_VERSIONS)}, got {version}"
 
 
 @rule("versions.postgresql")
 def check_components_support_postgresql(inventory: Inventory) -> Iterator[Violation]:
-    major = inventory.versions.postgresql
-    for key, oldest in OLDEST_COMPONENTS.get(major, {}).items():
+    major = MAJOR_VERSIONS.get(inventory.versions.postgresql)
+    if major is None:
+        return
+    for key, oldest in major.oldest_components.items():
         version = getattr(inventory.versions, key)
         if key == "pgbackrest" and not (inventory.backup and version):
             continue
+        if key == "pgvector" and not inventory.build.images.pgvector:
+            continue  # `check_pgvector_image_exists` is stricter
         if version_tuple(version) < version_tuple(oldest):
-            yield ("versions", key), f"expected {oldest} or newer for PostgreSQL {major}, got {version}"
+            yield (
+                ("versions", key),
+                f"expected {oldest} or newer for PostgreSQL {major.number}, got {version}",
+            )
+
+
+@rule("versions.postgresql", "versions.pgvector", "build.images.pgvector")
+def check_pgvector_image_exists(inventory: Inventory) -> Iterator[Violation]:
+    major = MAJOR_VERSIONS.get(inventory.versions.postgresql)
+    if major is None or inventory.build.images.pgvector:
+        return
+    version = inventory.versions.pgvector
+    if version_tuple(version) < version_tuple(major.oldest_pgvector_image):
+        yield (
+            ("versions", "pgvector"),
+            f"expected {major.oldest_pgvector_image} or newer for PostgreSQL {major.number}, got {version}: "
+            f"there is no image {inventory.images.pgvector} (build.images.pgvector can name your own)",
+        )
 
 
 @rule()

@@ -8,6 +8,7 @@ lazy from psycopg.sql import SQL, Composed, Identifier
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import Change, Runtime, Want
+from kbpg.inventory.majors import MajorVersion
 from kbpg.inventory.model import Inventory, OwnDatabase
 from kbpg.services.sql_facts import RowsFact
 from kbpg.steps.resources.databases import PrimaryResource, schemas_fact
@@ -98,7 +99,6 @@ ALL_PRIVILEGES: Mapping[str, tuple[str, ...]] = {
     "sequences": ("SELECT", "USAGE", "UPDATE"),
 }
 """Every privilege that can be granted (PostgreSQL's manual, table 5.2), and so may have to be revoked."""
-MAINTAIN_SINCE = 17
 GRANT_KEYWORDS = {"database": "DATABASE", "schema": "SCHEMA", "tables": "TABLE", "sequences": "SEQUENCE"}
 Rows = Sequence[tuple[Any, ...]]
 
@@ -107,9 +107,9 @@ ObjectKey = tuple[str, str, str]
 """Kind, schema and name of an object."""
 
 
-def privileges_in_version(kind: str, major: int) -> list[str]:
+def privileges_in_version(kind: str, major: MajorVersion) -> list[str]:
     """Return the privileges that GRANT ALL gives on this kind of object."""
-    return [right for right in ALL_PRIVILEGES[kind] if right != "MAINTAIN" or major >= MAINTAIN_SINCE]
+    return [right for right in ALL_PRIVILEGES[kind] if right != "MAINTAIN" or major.has_maintain_privilege]
 
 
 def transitive_members(inventory: Inventory, group: str) -> list[str]:

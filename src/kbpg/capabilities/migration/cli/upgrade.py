@@ -26,18 +26,18 @@ from kbpg.common.errors import Refused, UsageError
 from kbpg.engine.model import STOPS_PRIMARY, Runtime
 from kbpg.engine.needs import ANY_SITE, READ_REACHABLE_HOSTS, Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
+from kbpg.inventory.majors import MAJOR_VERSIONS, format_choices
 from kbpg.inventory.model import Inventory
-from kbpg.inventory.rules.versions import SUPPORTED_POSTGRESQL
 from kbpg.on_host.migration.messages import Obstacle
 
 app = command_with_subcommands()
 
-SEARCH_PATH_TRACKED_SINCE = 18
+TARGET_CHOICES = format_choices(list(MAJOR_VERSIONS)[1:])
 REPLICAS_CLONED_AGAIN = (
     "warning: replica-only hosts serve no reads until they are cloned again, and lose their delay"
 )
 
-VERSION_OPTION = typer.Option("--to", metavar="VERSION", help="The new major version: 17, 18 or 19.")
+VERSION_OPTION = typer.Option("--to", metavar="VERSION", help=f"The new major version: {TARGET_CHOICES}.")
 InPlaceOption = Annotated[
     bool,
     typer.Option(
@@ -168,8 +168,8 @@ def resync_upgrade(ctx: typer.Context, skip_checksums: SkipChecksums = False) ->
 
 
 def _require_supported(to: int) -> None:
-    if to not in SUPPORTED_POSTGRESQL:
-        raise UsageError(f"--to: expected 17, 18 or 19, got {to}")
+    if to not in MAJOR_VERSIONS:
+        raise UsageError(f"--to: expected {TARGET_CHOICES}, got {to}")
 
 
 @contextmanager
@@ -356,7 +356,9 @@ def _finish(options: Options, console: Console, sides: Sides) -> None:
     upgrade.finish(sides)
     files = "both inventories" if sides.standby else "the inventory"
     hint = f"versions.postgresql and cluster.namespace in {files} were updated: keep these changes"
-    if state.old.major < SEARCH_PATH_TRACKED_SINCE <= state.new.major:
+    old = MAJOR_VERSIONS[state.old.major]
+    new = MAJOR_VERSIONS[state.new.major]
+    if new.reports_search_path and not old.reports_search_path:
         hint += "; the next kbpg apply-all restarts PgBouncer, so that it tracks search_path"
     _report(console, sides.state, {}, f"all db hosts run PostgreSQL {sides.state.serving}", hint)
 
