@@ -50,13 +50,13 @@ cluster:
 versions:
   # Major version: 16, 17, 18 or 19. After install, only kbpg upgrade changes it.
   #postgresql: 16
-  # 3.3 (3.3.6 or newer) or 4.x.
+  # From 3.3.6 to 5.x.
   #patroni: 5.0.0
   # A change updates the extension in the inventory's databases.
   pgvector: 0.8.7
   # A version such as 2.60.0 pins it. null: the newest that passes a self-test; image updates move it forward.
   #pgbackrest: null
-  # Python in the Patroni image, 3.11 to 3.14, in quotes.
+  # Python in the Patroni image, 3.11 to 3.15, in quotes.
   #python: "3.12"
 
 # Where Patroni keeps the leader lock: raft, inside Patroni; etcd, in a container on each db host; or external-etcd, in

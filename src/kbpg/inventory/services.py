@@ -16,6 +16,7 @@ from kbpg.inventory.document import (
     ZeroPaddedNumber,
     format_value,
     validate_printable,
+    version_tuple,
 )
 from kbpg.inventory.majors import MAJOR_VERSIONS, MajorVersion, format_choices
 from kbpg.inventory.pooler_processes import (
@@ -281,12 +282,17 @@ class Versions(Section):
         "cluster keeps until its images are updated; docs/backup.md)",
     )
     python: PythonRelease = Field(
-        "3.12", description="Python version in the Patroni image, 3.11 to 3.14, in quotes"
+        "3.12", description="Python version in the Patroni image, 3.11 to 3.15, in quotes"
     )
 
     @property
     def major(self) -> MajorVersion:
         return MAJOR_VERSIONS[self.postgresql]
+
+    @property
+    def pyyaml(self) -> str:
+        """6.0.3 has no wheels for Python 3.15. Older Pythons keep it, because another pin would replace the nodes."""
+        return "6.0.5" if version_tuple(self.python) >= (3, 15) else "6.0.3"
 
 
 UNPATCHED_MIN_TTL = 20

@@ -274,10 +274,10 @@ Release = Annotated[
 ]
 PythonRelease = Annotated[
     Text,
-    matching(r"3\.1[1-4]", 'a Python version such as "3.12" (3.11 to 3.14)'),
-    _string_schema(r"^3\.1[1-4]$"),
+    matching(r"3\.1[1-5]", 'a Python version such as "3.12" (3.11 to 3.15)'),
+    _string_schema(r"^3\.1[1-5]$"),
 ]
-"""The versions for which all of Patroni's dependencies have wheels."""
+"""The versions for which all of Patroni's compiled dependencies have wheels."""
 Image = Annotated[Text, AfterValidator(document.validate_image_reference), STRING_SCHEMA]
 Port = Annotated[int, Field(ge=1024, le=65535)]
 SshPort = Annotated[int, Field(ge=1, le=65535)]

@@ -6,6 +6,7 @@ from tests.fakes.small_cluster import context
 from kbpg.common.errors import InventoryError
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.majors import MAJOR_VERSIONS
+from kbpg.services.templates import render
 
 OWN_IMAGE = "build: {images: {pgvector: 'registry.example/postgres:1'}}\n"
 
@@ -47,3 +48,11 @@ def test_the_oldest_public_image_and_the_default_are_accepted(major):
 def test_an_unknown_major_version_is_refused():
     message = refusal("versions: {postgresql: 99}\nroles: [{name: a, member_of: [pg_maintain]}]\n")
     assert "versions.postgresql: expected 16, " in message
+
+
+@pytest.mark.parametrize(("python", "pyyaml"), [("3.12", "6.0.3"), ("3.14", "6.0.3"), ("3.15", "6.0.5")])
+def test_only_python_3_15_gets_a_newer_pyyaml(python, pyyaml):
+    inventory = context(f'versions: {{python: "{python}"}}\n').inventory
+    dockerfile = render("patroni/Dockerfile.j2", inventory=inventory)
+    assert f"FROM python:{python}-slim-trixie AS python" in dockerfile
+    assert f" PyYAML=={pyyaml} " in dockerfile

@@ -131,7 +131,8 @@ def patroni_image_requirements() -> list[list[str]]:
     pinned = re.findall(r"\b[A-Za-z][A-Za-z0-9_-]*==[0-9][0-9.]*", text)
     clients = {package for store in STORE_PROFILES.values() for package in store.client_packages}
     patroni = [[f"patroni=={version}"] for version in PATRONI_VERSIONS]
-    return [*patroni, [*pinned, *sorted(clients)]]
+    pyyaml = f"PyYAML=={Versions(python=PYTHON_VERSION).pyyaml}"
+    return [*patroni, [*pinned, pyyaml, *sorted(clients)]]
 
 
 def collect_wheels(directory: Path, report: Callable[[str], None]) -> None:
