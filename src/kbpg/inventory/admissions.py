@@ -76,13 +76,12 @@ class Admission:
     without_tls: bool
 
     def __str__(self) -> str:
-        ports = f"port{'s' * (len(self.route.ports) > 1)} {', '.join(map(str, self.route.ports))}"
+        ports = f"port{'s' if len(self.route.ports) > 1 else ''} {', '.join(map(str, self.route.ports))}"
         method = _METHOD_WORDS.get(self.method, self.method) + (f" ({self.options})" if self.options else "")
         return (
             f"{self.roles.describe('role')} to {self.databases.describe('database')} "
             f"from {self.networks.describe('network')}, on {ports} of the {self.route.hosts}, with {method}"
-            + ", without TLS"
-            * self.without_tls
+            + (", without TLS" if self.without_tls else "")
         )
 
 

@@ -206,11 +206,14 @@ class Removal:
         if host.unlisted.moved:
             return [f"{host.unlisted.moved} no longer has the address {host.entry.address}"]
         if host.unlisted.loses_vote:
-            return [
-                "it becomes replica-only: stop its Patroni, remove its vote, and start it again with its data",
-                *["it is the primary: switch over first"] * (self.impact(host) is Impact.SWITCHOVER),
-                *["it is no longer listed under proxies: remove those containers"] * ("proxy" in roles),
+            lines = [
+                "it becomes replica-only: stop its Patroni, remove its vote, and start it again with its data"
             ]
+            if self.impact(host) is Impact.SWITCHOVER:
+                lines.append("it is the primary: switch over first")
+            if "proxy" in roles:
+                lines.append("it is no longer listed under proxies: remove those containers")
+            return lines
         lines = [
             f"{host.entry.address} is no longer listed under {' or '.join(_LISTS[r] for r in sorted(roles))}"
         ]

@@ -175,7 +175,11 @@ def _container_facts(context: Context, name: str) -> tuple[ContainersFact, ...]:
         BRIDGE_CONTAINERS,
         ETCD_CONTAINER,
     )
-    return proxy * (name in context.proxy_names) + db * (name in context.db_names) + (LOG_SHIPPER_CONTAINER,)
+    return (
+        *(proxy if name in context.proxy_names else ()),
+        *(db if name in context.db_names else ()),
+        LOG_SHIPPER_CONTAINER,
+    )
 
 
 def _image_names(context: Context) -> tuple[str, ...]:
@@ -532,7 +536,8 @@ def remove_roles(runtime: Runtime, footprint: HostFootprint, roles: Collection[R
     }
     directories = [*(path for role in roles for path in own[role]), *map(paths.monitoring_service_dir, gone)]
     _remove_directories(host, *directories)
-    host.run(["rm", "-f", *map(paths.loaded_config_marker, (*gone, *[PATRONI, ETCD] * ("db" in roles)))])
+    services = (*gone, PATRONI, ETCD) if "db" in roles else gone
+    host.run(["rm", "-f", *map(paths.loaded_config_marker, services)])
 
 
 def _proxy_directories(context: Context) -> tuple[str, ...]:

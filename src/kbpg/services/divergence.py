@@ -78,6 +78,6 @@ def describe_divergence(branches: Mapping[str, Branch]) -> list[str]:
         lines.append(
             f"{name}: timeline {each.timeline}, {format_lsn(each.lsn)}; "
             f"{each.lsn - fork.lsn:,} bytes of WAL since then"
-            + (f", and {more:,} more write transaction{'s' * (more > 1)} than {least}" if more else "")
+            + (f", and {more:,} more write transaction{'s' if more > 1 else ''} than {least}" if more else "")
         )
     return lines

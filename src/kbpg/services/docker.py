@@ -189,8 +189,9 @@ def exporter_containers(inventory: Inventory, host: str) -> ContainersFact:
 
 
 def _by_role(inventory: Inventory, host: str, db: ContainersFact, proxy: ContainersFact) -> ContainersFact:
-    names = db.names * inventory.is_db(host) + proxy.names * inventory.is_proxy(host)
-    return ContainersFact(tuple(dict.fromkeys(names)))
+    db_names = db.names if inventory.is_db(host) else ()
+    proxy_names = proxy.names if inventory.is_proxy(host) else ()
+    return ContainersFact(tuple(dict.fromkeys(db_names + proxy_names)))
 
 
 @dataclass(frozen=True)

@@ -196,7 +196,7 @@ def _one_holder_probe(context: Context, address: str) -> Probe:
     def collect_logs(runtime: Runtime) -> list[str]:
         hint = "every proxy takes the address if a firewall blocks VRRP (IP protocol 112) between them"
         logs = [f"{name}: {line}" for name in names for line in read_log_tail(runtime, KEEPALIVED, name)]
-        return [*logs, *[hint] * (len(holders(context, runtime.facts)) > 1)]
+        return [*logs, hint] if len(holders(context, runtime.facts)) > 1 else logs
 
     return Probe(
         f"one proxy has {address}",

@@ -438,8 +438,7 @@ def _replication_alerts(inventory: Inventory) -> Iterator[AlertRule]:
             # In strict mode, the last standbys keep that role while they are not streaming
             'sum(max by (host) ({__name__=~"patroni_(quorum|sync)_standby", $here})'
             " * on (host) max by (host) (patroni_postgres_streaming{$here})) == 0"
-            + " unless max(kbpg_site_standby{$here}) == 1"
-            * bool(inventory.site),
+            + (" unless max(kbpg_site_standby{$here}) == 1" if inventory.site else ""),
             "There is no synchronous standby",
             "all replicas are down or lagging: commits wait, or exist only on the primary",
             "kbpg diagnose",

@@ -135,8 +135,8 @@ def host_exporters(context: Context, host: Host) -> list[Exporter]:
     pgbouncer = [_pgbouncer_exporter(context, host, process) for process in processes]
     return [
         system,
-        *[postgresql] * (host.name in context.db_names),
-        *pgbouncer * (host.name in context.proxy_names),
+        *([postgresql] if host.name in context.db_names else []),
+        *(pgbouncer if host.name in context.proxy_names else []),
     ]
 
 

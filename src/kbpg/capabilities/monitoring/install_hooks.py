@@ -39,8 +39,8 @@ def _metrics_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
     here = context.inventory.monitoring.server == host.name
     return (
         RequiredPort(ports.host_metrics, "host metrics", HOST_METRICS, at),
-        *[postgresql] * context.inventory.is_db(host.name),
-        *pgbouncer * context.inventory.is_proxy(host.name),
+        *([postgresql] if context.inventory.is_db(host.name) else ()),
+        *(pgbouncer if context.inventory.is_proxy(host.name) else ()),
         *(server if here else ()),
     )
 

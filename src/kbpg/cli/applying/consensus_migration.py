@@ -34,7 +34,7 @@ def migration_outcome(session: Session, record: ConsensusRecord, status: Status)
     new = record.leaving or session.context.declared.consensus
     members = consensus_store(with_store(session.context, record.store)).member_hosts
     lines = (
-        *[describe_migration(session.context, record)] * bool(record.leaving),
+        *([describe_migration(session.context, record)] if record.leaving else []),
         f"consensus: {record.store} → {new}",
         f"restart each node on {new}" + (f", then remove {record.store}" if members else ""),
     )

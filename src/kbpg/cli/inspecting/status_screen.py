@@ -117,7 +117,7 @@ def _format_headline(status: ClusterStatus) -> str:
         whole = f"{text}; {'; '.join(titles[:count])}{more}"
         if len(whole) <= WIDTH:
             return whole
-    counted = f"{text}; {len(titles)} problem{'s' * (len(titles) > 1)}"
+    counted = f"{text}; {len(titles)} problem{'s' if len(titles) > 1 else ''}"
     return counted if titles and len(counted) <= WIDTH else truncate(text)
 
 

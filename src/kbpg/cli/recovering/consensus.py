@@ -168,7 +168,8 @@ def _rebuild_empty(
     runtime = recovery.runtime
     console.stop_spinner()
     lines = [*format_members(consensus_members.read_consensus(runtime)), Line()]
-    lines += [Line("the members' data is moved aside, and they start empty")] * plan.reset
+    if plan.reset:
+        lines.append(Line("the members' data is moved aside, and they start empty"))
     lines.append(Line(f"{plan.primary} will be the primary, and write the cluster's keys again"))
     lines += _format_single_copy(runtime, without)
     console.log([*lines, *_format_power_off_warning([name for name in without if name not in runtime.hosts])])

@@ -149,7 +149,10 @@ def list_drills(options: Options) -> int:
         width = max(len(each.name) for each in drills)
         console.report(
             [{"name": each.name, "title": each.title, "summary": each.summary} for each in drills],
-            [Line(f"{each.name:<{width}}  {each.summary}{' (lab only)' * each.lab}") for each in drills],
+            [
+                Line(f"{each.name:<{width}}  {each.summary}{' (lab only)' if each.lab else ''}")
+                for each in drills
+            ],
         )
         if not options.json:
             usage = "kbpg drill NAME..., kbpg drill all, kbpg drill random --minutes 10, kbpg drill soak"

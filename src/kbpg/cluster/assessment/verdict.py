@@ -102,7 +102,8 @@ class Assessment:
         parts = [primary, f"{streaming}/{len(replicas)} replicas streaming"]
         if replaying := sum(member.state == REPLAYING for member in replicas):
             parts.append(f"{replaying} replaying delayed WAL")
-        parts += ["no failover"] * (not state.failover)
+        if not state.failover:
+            parts.append("no failover")
         parts += {True: ["RPO 0"], False: ["RPO not 0"], None: []}[state.rpo_zero]
         return ", ".join(parts)
 

@@ -33,7 +33,8 @@ class Commands:
         self._log = log if options.verbose else lambda line: None
         self._argv = [*PROGRAM, "--inventory", str(options.inventory_path), "--json", "--yes"]
         self._argv += ["--verbose"] * options.verbose
-        self._argv += ["--accept-new-host-keys"] * options.accept_new_host_keys
+        if options.accept_new_host_keys:
+            self._argv.append("--accept-new-host-keys")
         self._environment = subprocess_environment()
         user = inventory.ssh_settings_for(inventory.db[0]).user or ""
         if password := options.passwords.given or options.passwords.accepted_password(user):

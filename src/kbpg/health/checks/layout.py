@@ -23,7 +23,7 @@ from kbpg.services.virtual_ip import (
 
 def check_single_db_host(snapshot: Snapshot) -> Iterable[Observation]:
     if not snapshot.inventory.has_failover:
-        which = " that can be the primary" * (len(snapshot.inventory.db) > 1)
+        which = " that can be the primary" if len(snapshot.inventory.db) > 1 else ""
         yield Observation(CLUSTER, f"{snapshot.inventory.first_db.name} is the only db host{which}")
 
 

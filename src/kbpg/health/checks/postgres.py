@@ -586,7 +586,7 @@ def check_pgvector_known_bugs(snapshot: Snapshot) -> Iterable[Observation]:
         count = sum(map(len, found.values()))
         yield Observation(
             CLUSTER,
-            f"vacuum in pgvector {version} may corrupt {count} HNSW index{'es' * (count > 1)} in {', '.join(found)}",
+            f"vacuum in pgvector {version} may corrupt {count} HNSW index{'es' if count > 1 else ''} in {', '.join(found)}",
             tuple(faults),
             severity=Severity.WARNING,
         )

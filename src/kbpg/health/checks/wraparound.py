@@ -41,8 +41,9 @@ def _transaction_holders(snapshot: Snapshot, host: str, table: OldTable) -> Iter
     for prepared in prepared_on(snapshot, host):
         yield Holder(prepared.age, str(prepared), rollback_command(prepared), PREPARED_ADVICE)
     for each in sorted(sessions_on(snapshot, host), key=lambda each: (-each.xid_age, -each.open_seconds)):
-        counts = table.is_catalog or each.database == table.database
-        age = max(each.xid_age, each.xmin_age * counts, table.age * (each.pid == table.owner))
+        xmin_age = each.xmin_age if table.is_catalog or each.database == table.database else 0
+        owned_table_age = table.age if each.pid == table.owner else 0
+        age = max(each.xid_age, xmin_age, owned_table_age)
         yield Holder(age, str(each), terminate_command(host, each))
 
 
@@ -51,7 +52,7 @@ def _slot_holders(snapshot: Snapshot, table: OldTable) -> Iterator[Holder]:
     members = {member_slot_name(name): name for name in snapshot.context.db_names}
     rows = snapshot.on_primary(snapshot.ask.views.horizons) or ()
     for slot, logical, xmin_age, catalog_age in sorted(rows, key=lambda row: not row[1]):
-        age = max(xmin_age, catalog_age * table.is_catalog)
+        age = max(xmin_age, catalog_age if table.is_catalog else 0)
         if standby := members.get(slot):
             yield _standby_holder(snapshot, standby, age)
             continue

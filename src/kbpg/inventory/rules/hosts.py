@@ -78,7 +78,7 @@ def check_unique_hosts(inventory: Inventory) -> Iterator[Violation]:
                 both = ": a db host that is also a proxy has the same name and address in both lists"
                 yield (
                     (*loc, key),
-                    f'"{value}" is also the {key} of {first[0]}[{first[1]}]{both * (first[0] != loc[0])}',
+                    f'"{value}" is also the {key} of {first[0]}[{first[1]}]{both if first[0] != loc[0] else ""}',
                 )
 
 

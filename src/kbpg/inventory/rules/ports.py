@@ -31,11 +31,12 @@ def check_combined_hosts(inventory: Inventory) -> Iterator[Violation]:
         return
     ports = inventory.ports
     monitored = inventory.monitoring is not None
-    on_db = (*DB_PORTS, *["postgresql_metrics"] * monitored)
+    has_repository = any(inventory.is_repository_host(host.name) for _, host in combined)
+    on_db = (*DB_PORTS, "postgresql_metrics") if monitored else DB_PORTS
     on_proxy = (
         *PROXY_PORTS,
-        *["backup"] * any(inventory.is_repository_host(host.name) for _, host in combined),
-        *["pgbouncer_metrics"] * monitored,
+        *(["backup"] if has_repository else ()),
+        *(["pgbouncer_metrics"] if monitored else ()),
         *(MONITORING_SERVER_PORTS if inventory.monitoring_host in [host for _, host in combined] else ()),
     )
     for first, second in product(on_db, on_proxy):

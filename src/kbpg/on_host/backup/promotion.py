@@ -38,7 +38,7 @@ def set_passwords(copy: Instance, roles: Mapping[str, LoginRole]) -> None:
     statements = []
     for name, role in roles.items():
         verb = "alter" if name in existing else "create"
-        validity = "valid until 'infinity'" * (name in expired)
+        validity = "valid until 'infinity'" if name in expired else ""
         password = quote_literal(role.verifier)
         statements.append(
             f"{verb} role {quote_ident(name)} {role.attributes} password {password} {validity};"

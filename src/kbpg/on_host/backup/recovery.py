@@ -64,7 +64,8 @@ def recover(
         _restore_files(copy, repo, backup, progress)
     _replay_wal(copy, sources, backup, plan, progress)
     reached = _correct_timeline_history(copy).forks[-1]
-    expected = max(plan.lsn - PAGE_HEADER * plan.exclusive, backup.stop_lsn)
+    target_lsn = plan.lsn - PAGE_HEADER if plan.exclusive else plan.lsn
+    expected = max(target_lsn, backup.stop_lsn)
     if not history.contains(reached.timeline, reached.lsn) or reached.lsn < expected:
         raise AgentError(f"recovery stopped before its target, at {format_lsn(reached.lsn)}")
     invalid = copy.query_column(_INVALID_DATABASES)

@@ -151,7 +151,7 @@ class RoleImport:
                 if name not in self._ours:
                     target.run("create role {0}; comment on role {0} is {1}", Identifier(name), PROVISIONAL)
                 flags = " ".join(
-                    "no" * (not getattr(role, each)) + each for each in ("login", "inherit", "bypassrls")
+                    each if getattr(role, each) else f"no{each}" for each in ("login", "inherit", "bypassrls")
                 )
                 alter = f"alter role {{}} {flags} connection limit {{}} valid until {{}}"
                 target.run(alter, Identifier(name), role.limit, role.valid_until)

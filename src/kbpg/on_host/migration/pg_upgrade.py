@@ -83,11 +83,10 @@ class Conversion:
         """Create the new data directory. The old server may still be running."""
         lines = _run([self.program(self.settings.old, "pg_controldata"), DATA]).splitlines()
         control = {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
-        checksums = (
-            ["--data-checksums"]
-            if control["Data page checksum version"] != "0"
-            else ["--no-data-checksums"] * (self.settings.new >= 18)
-        )
+        if control["Data page checksum version"] != "0":
+            checksums = ["--data-checksums"]
+        else:
+            checksums = ["--no-data-checksums"] if self.settings.new >= 18 else []
         segment = int(control["Bytes per WAL segment"]) >> 20
         shutil.rmtree(NEW, ignore_errors=True)
         options = [

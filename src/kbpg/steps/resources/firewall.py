@@ -164,11 +164,12 @@ def _exporter_port_rules(
         PortRule(process.metrics_port(ports.pgbouncer_metrics), "metrics of PgBouncer", sources)
         for process in pooler_processes(inventory.pgbouncer.processes)
     ]
-    return (
-        PortRule(ports.host_metrics, "metrics of the host", sources),
-        *[PortRule(ports.postgresql_metrics, "metrics of PostgreSQL", sources)] * inventory.is_db(host.name),
-        *pgbouncer * inventory.is_proxy(host.name),
-    )
+    rules = [PortRule(ports.host_metrics, "metrics of the host", sources)]
+    if inventory.is_db(host.name):
+        rules.append(PortRule(ports.postgresql_metrics, "metrics of PostgreSQL", sources))
+    if inventory.is_proxy(host.name):
+        rules += pgbouncer
+    return tuple(rules)
 
 
 def load_balancer_networks(inventory: Inventory) -> list[Network]:

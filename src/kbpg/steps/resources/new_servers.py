@@ -29,7 +29,7 @@ def add_new_hosts(inventory: Inventory, text: str) -> str:
         servers = [each for each in SERVER_LINE.findall(block[0]) if each[2] not in other_site]
         models = [each for each in servers if each[2] == servers[0][2] != LOOPBACK]
         added = [
-            f"{start}'{host.name}{OLD_SUFFIX * name.endswith(OLD_SUFFIX)}' {host.address}"
+            f"{start}'{host.name}{OLD_SUFFIX if name.endswith(OLD_SUFFIX) else ''}' {host.address}"
             + re.sub(r"(?<= verifyhost )\S+", f"'{host.name}'", rest)
             for host in new
             for start, name, _, rest in models

@@ -70,7 +70,9 @@ class RestoredData(ClusterRecord):
         self._files = files
         self._source = (initial.source or context).inventory.cluster.name
         words = ("clone of" if initial.source else "", self._source, initial.identifier, "to", initial.text)
-        self._description = " ".join(filter(None, words)) + ", exclusive" * initial.target.exclusive
+        self._description = " ".join(filter(None, words))
+        if initial.target.exclusive:
+            self._description += ", exclusive"
         if initial.target.repository_time:
             self._description += f", from the repository as of {initial.target.repository_time}"
 

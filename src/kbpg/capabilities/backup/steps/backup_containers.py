@@ -142,7 +142,7 @@ def agent_container_spec(context: Context, name: str, configuration: Sequence[st
         part = ["backups"]
         mounts = [f"{path}:{path}:ro" for path in tablespaces]
     else:
-        part = ["rest"] * bool(tablespaces)
+        part = ["rest"] if tablespaces else []
         mounts = [f"{path}:{LIVE_MOUNTS}{path}:rw" for path in tablespaces]
         tmpfs += [tmpfs_mount(path, 1) for path in tablespaces]
     return ContainerSpec(

@@ -15,6 +15,6 @@ SkipChecksums = Annotated[
 
 
 def skipped_checksums_warning(rows_compared: bool | None) -> list[Line]:
-    return [Line("warning: the rows were not compared (--skip-checksums)", Style.WARNING)] * (
-        rows_compared is False
-    )
+    if rows_compared is False:
+        return [Line("warning: the rows were not compared (--skip-checksums)", Style.WARNING)]
+    return []

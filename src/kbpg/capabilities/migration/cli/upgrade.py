@@ -258,7 +258,7 @@ def _announce(inventory: Inventory, state: Upgrade, first: str) -> list[Line]:
     return [
         Line(f"{first} becomes the primary of PostgreSQL {state.new.major}"),
         Line(how),
-        *[_single_copy_warning(state.new.major, first)] * alone,
+        *([_single_copy_warning(state.new.major, first)] if alone else []),
         *_two_voters_warning(inventory),
     ]
 
@@ -305,7 +305,8 @@ def _run_upgrade(
             _require_standby(sites)
             notes = check.protection_notes(inventory, state)
             require_no_obstacles(console, [*promises.promise_obstacles(sides.serving), *notes])
-            console.log([_single_copy_warning(to, state.new.hosts[0])] * (len(state.new.hosts) == 1))
+            if len(state.new.hosts) == 1:
+                console.log([_single_copy_warning(to, state.new.hosts[0])])
             require_confirmation(options, console, f"cut over to PostgreSQL {to}?")
             require_short_transactions(sides.serving, STOPS_PRIMARY)
             console.show_spinner("upgrade")

@@ -149,7 +149,9 @@ def standby_obstacles(standby: Runtime) -> Iterator[Obstacle]:
 def protection_notes(inventory: Inventory, state: Upgrade) -> Iterator[Obstacle]:
     if gaps := describe_gaps(inventory, state):
         problem = f"some protection is missing for a time; the estimates hold {describe_assumption(state)}"
-        fix = "cut over when you can do without it" + ", and run kbpg upgrade finish soon" * bool(state.role)
+        fix = "cut over when you can do without it"
+        if state.role:
+            fix += ", and run kbpg upgrade finish soon"
         yield Obstacle("protection-missing", problem, fix, gaps, blocking=False)
 
 

@@ -34,7 +34,9 @@ def _route_commands(sides: Sides, major: int, primary: str, proxy: str) -> str:
     commands = [_map_command(major)]
     for server in servers:
         commands += [f"set server {server} health down", f"shutdown sessions server {server}"]
-    return ";".join(commands + [f"set server primary/{primary} health up"] * bool(primary))
+    if primary:
+        commands.append(f"set server primary/{primary} health up")
+    return ";".join(commands)
 
 
 def _map_path(runtime: Runtime) -> str:
