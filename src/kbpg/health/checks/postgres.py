@@ -584,9 +584,10 @@ def check_pgvector_known_bugs(snapshot: Snapshot) -> Iterable[Observation]:
     )
     if found:
         count = sum(map(len, found.values()))
+        noun = "indexes" if count > 1 else "index"
         yield Observation(
             CLUSTER,
-            f"vacuum in pgvector {version} may corrupt {count} HNSW index{'es' if count > 1 else ''} in {', '.join(found)}",
+            f"vacuum in pgvector {version} may corrupt {count} HNSW {noun} in {', '.join(found)}",
             tuple(faults),
             severity=Severity.WARNING,
         )
