@@ -432,6 +432,7 @@ class Stage:
 
     `requirement`: the stage is checked, for all steps, before anything is changed. A difference or an unreadable
     state stops the run. `unlimited`: the stage applies to every host, including those excluded by `--host`.
+    `id`: set if an operation selects the stage from its step.
     """
 
     title: str
@@ -439,6 +440,7 @@ class Stage:
     rollout: Rollout | None = None
     requirement: bool = False
     unlimited: bool = False
+    id: Enum | None = None
 
 
 @dataclass(frozen=True)

@@ -84,11 +84,12 @@ def raise_limits_step(limits: Mapping[str, int]) -> Step:
         names = context.db_names
         return (
             Stage("not paused", on_each(names, NotPaused(context)), requirement=True),
-            Stage(StageId.CONFIGURATION, (Placed(CLUSTER, config),)),
+            Stage("configuration", (Placed(CLUSTER, config),), id=StageId.CONFIGURATION),
             Stage(
-                StageId.RESTARTS,
+                "restarts",
                 on_each(names, PendingRestart(context)),
                 RestartOrder(context, config=config),
+                id=StageId.RESTARTS,
             ),
         )
 

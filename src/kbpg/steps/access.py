@@ -33,7 +33,8 @@ from kbpg.steps.resources.locked_roles import LockedRoles
 from kbpg.steps.s04_pgbouncer import CERTIFICATE_SETTING, own_certificate_file, reload_while_paused
 
 
-def stages_before_nodes(context: Context, *, adopting: bool) -> Iterator[Stage]:
+def authentication_stages(context: Context, *, adopting: bool) -> Iterator[Stage]:
+    """Provide what LDAP and certificate authentication need, before the nodes get rules that use them."""
     inventory = context.inventory
     proxies = context.proxy_names
     if inventory.access.ldap:
@@ -47,7 +48,7 @@ def stages_before_nodes(context: Context, *, adopting: bool) -> Iterator[Stage]:
         yield Stage("PgBouncer's certificate", on_each(proxies, PoolerPresentsCertificate(context)))
 
 
-def stages_after_nodes(context: Context) -> Iterator[Stage]:
+def rule_check_stages(context: Context) -> Iterator[Stage]:
     access = context.inventory.access
     if restricted_roles(context.inventory) or access.pg_hba or access.locked_roles:
         notes = Placed(CLUSTER, PlanNotes("access rules", describe_limits(context.inventory)))

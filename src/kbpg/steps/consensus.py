@@ -75,7 +75,7 @@ class StoreStages:
     def restarts(self) -> Sequence[Stage]:
         return ()
 
-    def after_nodes(self) -> Sequence[Stage]:
+    def cleanup(self) -> Sequence[Stage]:
         return ()
 
 
@@ -105,7 +105,7 @@ class EtcdStages(StoreStages):
             ),
             Stage("etcd files", tuple(Placed(h.name, each) for h in hosts for each in _files(context, h))),
             Stage("missing etcd members", missing, OneMemberAtATime(context)),
-            Stage(StageId.ETCD_USER, (Placed(CLUSTER, EtcdUser(context)),)),
+            Stage("etcd user", (Placed(CLUSTER, EtcdUser(context)),), id=StageId.ETCD_USER),
         )
 
     def restarts(self) -> Sequence[Stage]:
@@ -114,8 +114,14 @@ class EtcdStages(StoreStages):
         containers = tuple(Placed(h.name, _container(EtcdContainer, context, h)) for h in hosts)
         return (Stage("etcd members", containers, OneMemberAtATime(context)),)
 
-    def after_nodes(self) -> Sequence[Stage]:
-        return (Stage(StageId.FORMER_ETCD_USERS, (Placed(CLUSTER, NoFormerEtcdUsers(self.context)),)),)
+    def cleanup(self) -> Sequence[Stage]:
+        return (
+            Stage(
+                "former etcd users",
+                (Placed(CLUSTER, NoFormerEtcdUsers(self.context)),),
+                id=StageId.FORMER_ETCD_USERS,
+            ),
+        )
 
 
 class ExternalEtcdStages(StoreStages):
@@ -143,7 +149,7 @@ def _store(context: Context) -> StoreStages:
     return STORE_STAGES[context.inventory.consensus](context)
 
 
-def stages_before_nodes(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
+def setup_stages(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
     if adopting:
         context.topology.require_only_voters("adopt a cluster")
         return _store(context).for_adoption()
@@ -181,12 +187,12 @@ def restart_stages(context: Context) -> Sequence[Stage]:
     return _store(context).restarts()
 
 
-def stages_after_nodes(context: Context) -> Sequence[Stage]:
+def cleanup_stages(context: Context) -> Sequence[Stage]:
     """Return the stages that remove what the loss of the store or a password rotation has left behind."""
     chosen = RemovedFile(host_paths(context).first_primary_file)
     return (
         Stage("finish first primary", tuple(Placed(name, chosen) for name in context.db_names)),
-        *_store(context).after_nodes(),
+        *_store(context).cleanup(),
     )
 
 

@@ -96,8 +96,8 @@ def stages(
     if not adopting:
         yield Stage("startup parameters", on_cluster(StartupParameters(context)))
     yield from _image_stages(context, image)
-    yield from access.stages_before_nodes(context, adopting=adopting)
-    yield from consensus.stages_before_nodes(context, adopting=adopting)
+    yield from access.authentication_stages(context, adopting=adopting)
+    yield from consensus.setup_stages(context, adopting=adopting)
     yield from first_data
     if adopting:
         yield from _adoption_stages(context, rollout)
@@ -105,8 +105,8 @@ def stages(
         yield from _managed_node_stages(context, rollout)
     yield from consensus.restart_stages(context)
     yield from _formed_cluster_stages(context)
-    yield from consensus.stages_after_nodes(context)
-    yield from access.stages_after_nodes(context)
+    yield from consensus.cleanup_stages(context)
+    yield from access.rule_check_stages(context)
     yield from _configuration_stages(context)
     yield Stage(
         "former scripts", on_each(context.db_names, RemovedFormerScripts(host_paths(context).patroni_dir))
@@ -117,16 +117,25 @@ def stages(
 def _requirements(context: Context) -> Iterator[Stage]:
     names = context.db_names
     yield Stage("not paused", on_each(names, NotPausedIfResumable(context)), requirement=True)
-    yield Stage(StageId.NO_REBUILD_LEFT, on_each(names, NoUnfinishedRaftRebuild(context)), requirement=True)
-    yield Stage(StageId.REPLICAS, on_each(names, NotBlockedByPreRestoreData(context)), requirement=True)
-    yield Stage(StageId.RAFT_PASSWORD, on_each(names, SameRaftPassword(context)), requirement=True)
+    yield Stage(
+        "no unfinished Raft rebuild",
+        on_each(names, NoUnfinishedRaftRebuild(context)),
+        requirement=True,
+        id=StageId.NO_REBUILD_LEFT,
+    )
+    yield Stage(
+        "replicas", on_each(names, NotBlockedByPreRestoreData(context)), requirement=True, id=StageId.REPLICAS
+    )
+    yield Stage(
+        "Raft password", on_each(names, SameRaftPassword(context)), requirement=True, id=StageId.RAFT_PASSWORD
+    )
     yield from capability_stages(context, lambda hooks: hooks.node_requirements)
 
 
 def _image_stages(context: Context, image: ImageSpec) -> Iterator[Stage]:
     """Build the image, transfer it to the hosts, and check that it has the inventory's locales."""
     names = patroni_image_hosts(context)  # cheaper in one transfer than with a second one in step 07
-    yield Stage(StageId.IMAGE, on_controller(Images(PATRONI, [image], names)))
+    yield Stage("image", on_controller(Images(PATRONI, [image], names)), id=StageId.IMAGE)
     if locales := required_locales(context.inventory):
         yield Stage("locales", on_host(names[0], ImageLocales(image.name, image.inputs, locales)))
 
@@ -139,15 +148,15 @@ def _managed_node_stages(context: Context, rollout: Rollout) -> Iterator[Stage]:
     logins = (*_replication_roles(context), RewindPrivileges(context, REWIND_USER))
     yield Stage("certificate names", on_each(context.proxy_names, HaproxyServerNames(context, reload)))
     yield Stage("new servers", on_each(context.proxy_names, HaproxyNewServers(context, reload)))
-    yield Stage(StageId.POOLS, pools)
-    yield Stage(StageId.FILES, per_host(context, hosts, patroni_file_resources))
+    yield Stage("pools", pools, id=StageId.POOLS)
+    yield Stage("files", per_host(context, hosts, patroni_file_resources), id=StageId.FILES)
     yield Stage("ownership record", on_each(context.db_names, HostClaim(context)))
     yield Stage("bootstrap", on_host(context.inventory.first_db.name, _bootstrap_file(context)))
     yield Stage("previous versions", on_cluster(VersionsRecordedBeforeUpdate(context)))
     yield Stage("libraries", on_cluster(NoObsoleteLibraries(context, patroni_image(context))))
     yield Stage("reload before restart", per_host(context, hosts, early_reload_resources))
     yield Stage("replication logins", on_cluster(*map(EarlyRepair, logins)))
-    yield Stage(StageId.NODES, per_host(context, hosts, patroni_container_resources), rollout)
+    yield Stage("nodes", per_host(context, hosts, patroni_container_resources), rollout, id=StageId.NODES)
 
 
 def _adoption_stages(context: Context, rollout: Rollout) -> Iterator[Stage]:
@@ -163,7 +172,7 @@ def _adoption_stages(context: Context, rollout: Rollout) -> Iterator[Stage]:
     yield Stage("pg_rewind privileges", on_cluster(RewindPrivileges(context, REWIND_USER)))
     yield Stage("switchover", on_cluster(SwitchoverPrerequisites(context)))
     yield Stage("adopt", on_each(names, AdoptedClusterRecord(context)))
-    yield Stage(StageId.NODES, per_host(context, hosts, _adopted_node_resources), rollout)
+    yield Stage("nodes", per_host(context, hosts, _adopted_node_resources), rollout, id=StageId.NODES)
     yield Stage("finish adoption", on_each(names, AdoptionDone(context)))
 
 
@@ -180,8 +189,10 @@ def _formed_cluster_stages(context: Context) -> Iterator[Stage]:
     """Wait for a healthy cluster, record its identity, and make a second initdb impossible."""
     node = NodeFact(context.inventory.ports.patroni)
     first = context.inventory.first_db.name
-    yield Stage(StageId.CLUSTER_HEALTHY, on_cluster(cluster_healthy_probe(context)))
-    yield Stage(StageId.IDENTITY, on_each(context.db_names, RecordedSystemIdentifier(context, node)))
+    yield Stage("cluster", on_cluster(cluster_healthy_probe(context)), id=StageId.CLUSTER_HEALTHY)
+    yield Stage(
+        "identity", on_each(context.db_names, RecordedSystemIdentifier(context, node)), id=StageId.IDENTITY
+    )
     yield Stage("finish bootstrap", on_host(first, RemovedFile(_bootstrap_file(context).path)))
 
 
@@ -189,12 +200,12 @@ def _configuration_stages(context: Context) -> Iterator[Stage]:
     """Configure the running cluster. The superuser comes first, because the other stages log in with it."""
     config = DynamicConfig(context)
     restarts = on_each(context.db_names, PendingRestart(context))
-    yield Stage(StageId.SUPERUSER, on_cluster(SuperuserAccess(context)))
+    yield Stage("superuser", on_cluster(SuperuserAccess(context)), id=StageId.SUPERUSER)
     yield from capability_stages(context, lambda hooks: hooks.cleanup_stages)
     yield access.locked_roles_stage(context)
-    yield Stage(StageId.CONFIGURATION, on_cluster(config))
-    yield Stage(StageId.RESTARTS, restarts, RestartOrder(context, config=config))
-    yield Stage(StageId.ROLES, on_cluster(*_patroni_roles(context)))
+    yield Stage("configuration", on_cluster(config), id=StageId.CONFIGURATION)
+    yield Stage("restarts", restarts, RestartOrder(context, config=config), id=StageId.RESTARTS)
+    yield Stage("roles", on_cluster(*_patroni_roles(context)), id=StageId.ROLES)
     yield Stage("rewind", on_cluster(RewindPrivileges(context, REWIND_USER)))
 
 

@@ -89,11 +89,13 @@ def stages(context: Context, *, adopting: bool = False) -> Iterator[Stage]:
     pgbouncers = per_host(
         context, context.inventory.proxies, partial(_pgbouncer_resources, adopting=adopting)
     )
-    yield Stage(StageId.ROLE, on_cluster(role))
+    yield Stage("role", on_cluster(role), id=StageId.ROLE)
     yield Stage("auth query", on_cluster(AuthQuery(context)))
     yield Stage("images", on_controller(Images("proxies", proxy_images(context), names)))
-    yield Stage(StageId.NODES, pgbouncers, OneProxyAtATime(partial(pgbouncer_query_probe, context)))
-    yield Stage(StageId.TEST_QUERY, probes(context, names, pgbouncer_query_probe))
+    yield Stage(
+        "nodes", pgbouncers, OneProxyAtATime(partial(pgbouncer_query_probe, context)), id=StageId.NODES
+    )
+    yield Stage("test query", probes(context, names, pgbouncer_query_probe), id=StageId.TEST_QUERY)
     yield from keepalived.stages(context)
 
 

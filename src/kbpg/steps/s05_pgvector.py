@@ -53,7 +53,7 @@ def role_stages(context: Context) -> Iterator[Stage]:
     own = context.inventory.roles
     application = context.inventory.cluster.app_user
     others = [role for role in own if role.name != application]
-    roles = Stage(StageId.ROLES, on_cluster(*[ManagedRole(context, role) for role in others]))
+    roles = Stage("roles", on_cluster(*[ManagedRole(context, role) for role in others]), id=StageId.ROLES)
     login_follows_groups = bool(others) and has_group_lines(context.inventory)
     if login_follows_groups:
         yield Stage("new roles", on_cluster(*[RoleBeforeMemberships(context, role) for role in others]))
@@ -162,7 +162,7 @@ QUERY_DEADLINE = 30.0
 @stage_list
 def stages(context: Context) -> Iterator[Stage]:
     nodes = context.topology.current
-    yield Stage(StageId.ROLE, on_cluster(application_role(context)))
+    yield Stage("role", on_cluster(application_role(context)), id=StageId.ROLE)
     yield from role_stages(context)
     yield Stage("access rules", on_cluster(RuleMarkers(context)))
     yield userlist_stage(context)

@@ -1,34 +1,34 @@
 """The stages that operations apply without the rest of their step."""
 
 from collections.abc import Sequence
-from enum import StrEnum
+from enum import Enum, auto
 
 from kbpg.engine.model import Stage
 
 
-class StageId(StrEnum):
-    """Identifies a stage within its step, in place of a plain title. The value is only displayed."""
+class StageId(Enum):
+    """Identifies a stage within its step, so that rewording a title cannot change what an operation applies."""
 
-    NO_REBUILD_LEFT = "no unfinished Raft rebuild"
-    NO_INTERRUPTED_RESTORE = "no interrupted restore"
-    REPLICAS = "replicas"
-    RAFT_PASSWORD = "Raft password"  # noqa: S105 (a title)
-    IMAGE = "image"
-    ETCD_USER = "etcd user"
-    FORMER_ETCD_USERS = "former etcd users"
-    POOLS = "pools"
-    FILES = "files"
-    NODES = "nodes"
-    CLUSTER_HEALTHY = "cluster"
-    IDENTITY = "identity"
-    SUPERUSER = "superuser"
-    CONFIGURATION = "configuration"
-    RESTARTS = "restarts"
-    ROLE = "role"
-    ROLES = "roles"
-    TEST_QUERY = "test query"
-    REPOSITORY = "repository"
-    BACKUP_AGENTS = "db hosts"
+    NO_REBUILD_LEFT = auto()
+    NO_INTERRUPTED_RESTORE = auto()
+    REPLICAS = auto()
+    RAFT_PASSWORD = auto()
+    IMAGE = auto()
+    ETCD_USER = auto()
+    FORMER_ETCD_USERS = auto()
+    POOLS = auto()
+    FILES = auto()
+    NODES = auto()
+    CLUSTER_HEALTHY = auto()
+    IDENTITY = auto()
+    SUPERUSER = auto()
+    CONFIGURATION = auto()
+    RESTARTS = auto()
+    ROLE = auto()
+    ROLES = auto()
+    TEST_QUERY = auto()
+    REPOSITORY = auto()
+    BACKUP_AGENTS = auto()
 
 
 def select_stages(
@@ -38,5 +38,5 @@ def select_stages(
 
     Raises `KeyError` if a required one is missing: it may be a safety check, which must not be silently skipped.
     """
-    by_id = {stage.title: stage for stage in every if isinstance(stage.title, StageId)}
+    by_id = {stage.id: stage for stage in every}
     return [by_id[each] for each in required] + [by_id[each] for each in optional if each in by_id]

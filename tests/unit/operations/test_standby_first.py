@@ -5,13 +5,12 @@ from tests.fakes.steps import ALL_STEPS
 
 from kbpg.operations.standby_first import RaisedLimits, steps_before_source
 from kbpg.services.patroni import ConfigFact, NodeFact
-from kbpg.steps.selection import StageId
 
 
 def test_its_first_steps_change_the_nodes_but_nothing_inside_postgresql():
     titles = {stage.title for step in steps_before_source(ALL_STEPS) for stage in step.stages(context())}
-    assert {"not paused", StageId.NODES, StageId.RESTARTS} <= titles
-    assert not {StageId.SUPERUSER, StageId.ROLES, "locked roles"} & titles
+    assert {"not paused", "nodes", "restarts"} <= titles
+    assert not {"superuser", "roles", "locked roles"} & titles
 
 
 def test_limits_are_raised_but_never_lowered_and_nothing_else_changes():

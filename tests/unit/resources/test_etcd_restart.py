@@ -102,7 +102,7 @@ def changes_before_and_after_nodes(fault, *, status="running", is_outdated=True)
     compared = [[compare(item, facts) for item in items] for items in members]
     assert not any(each.is_unknown for stage in compared for each in stage)
     differs = [any(each.change for each in stage) for stage in compared]
-    nodes = [stage.title for stage in stages].index(StageId.NODES)
+    nodes = [stage.id for stage in stages].index(StageId.NODES)
     return any(differs[:nodes]), any(differs[nodes:])
 
 

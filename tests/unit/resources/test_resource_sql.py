@@ -24,7 +24,6 @@ from kbpg.steps.resources.databases import Database, Extension, PrimaryResource,
 from kbpg.steps.resources.early_repair import EarlyRepair
 from kbpg.steps.resources.roles import AuthQuery, NoPasswordsInStatStatements
 from kbpg.steps.resources.versions import RecordedVersions, VersionsRecordedBeforeUpdate
-from kbpg.steps.selection import StageId
 
 CONTEXT = context()
 NODE = NodeFact(CONTEXT.inventory.ports.patroni)
@@ -385,7 +384,7 @@ def test_failure_to_record_previous_versions_does_not_block_the_update(
 ) -> None:
     """With an immediate update, the previous versions are known only until the nodes are replaced."""
     titles = [stage.title for stage in s02_patroni.stages(CONTEXT)]
-    assert titles.index("previous versions") < titles.index(StageId.NODES) < titles.index("versions")
+    assert titles.index("previous versions") < titles.index("nodes") < titles.index("versions")
     assert compared(VersionsRecordedBeforeUpdate(CONTEXT), (), leader=None).change is None
 
     def full(*_: object, **options: object) -> None:

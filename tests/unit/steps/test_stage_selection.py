@@ -12,7 +12,7 @@ from kbpg.steps.selection import StageId, select_stages
 
 
 def test_a_stage_that_only_has_the_same_title_is_not_selected():
-    stages = [Stage(StageId.FILES, (), requirement=True), Stage("files", ())]
+    stages = [Stage("files", (), id=StageId.FILES), Stage("files", ())]
     assert select_stages(stages, [StageId.FILES]) == stages[:1]
     with pytest.raises(KeyError):
         select_stages(stages[1:], [StageId.FILES])
@@ -24,7 +24,7 @@ def test_every_id_belongs_to_a_stage_and_is_unique_within_its_step():
     cluster = replace(cluster, credentials=credentials)
     found = set()
     for step in all_steps(cluster.capabilities):
-        ids = [stage.title for stage in step.stages(cluster) if isinstance(stage.title, StageId)]
+        ids = [stage.id for stage in step.stages(cluster) if stage.id]
         assert len(ids) == len(set(ids))
         found.update(ids)
     assert found == set(StageId)

@@ -44,7 +44,6 @@ from kbpg.steps.resources.image import Images
 from kbpg.steps.resources.preflight.ports import PortsFact
 from kbpg.steps.resources.probe import Probe
 from kbpg.steps.resources.system import SysctlFact
-from kbpg.steps.selection import StageId
 
 ROOT = Path(__file__).parents[3]
 INVENTORIES = {
@@ -164,7 +163,7 @@ def files(cluster: Context) -> Iterator[tuple[str, File, str]]:
 @pytest.mark.parametrize("adopting", [False, True])
 def test_images_are_replaced_before_patroni_gets_timers_that_need_them(adopting: bool) -> None:
     titles = [stage.title for stage in s02_patroni.stages(CONTEXTS["default"], adopting=adopting)]
-    assert titles.index(StageId.NODES) < titles.index(StageId.CONFIGURATION)
+    assert titles.index("nodes") < titles.index("configuration")
 
 
 def test_the_steps_are_in_order() -> None:

@@ -29,7 +29,7 @@ def _server_ports(context: Context, host: Host) -> Iterator[RequiredPort]:
 def _node_requirements(context: Context) -> Iterator[Stage]:
     if context.inventory.backup:
         check = Placed(context.inventory.first_db.name, NoInterruptedRestore(context))
-        yield Stage(StageId.NO_INTERRUPTED_RESTORE, (check,), requirement=True)
+        yield Stage("no interrupted restore", (check,), requirement=True, id=StageId.NO_INTERRUPTED_RESTORE)
         yield Stage("pgBackRest version", (Placed(CLUSTER, InstallableVersion(context)),), requirement=True)
 
 

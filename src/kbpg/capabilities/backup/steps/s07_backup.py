@@ -54,16 +54,20 @@ def stages(context: Context) -> Iterator[Stage]:
     upload_scripts = per_host(context, context.db_hosts, lambda context, _: upload_script_resources(context))
     yield from existing_backup_checks(context, repository_host)
     yield Stage("repository order", on_cluster(order), requirement=True)
-    yield Stage(StageId.IMAGE, on_controller(image))
+    yield Stage("image", on_controller(image), id=StageId.IMAGE)
     # Before the server changes its version: archive_command then takes over from the former agent (ADR 0046)
     yield Stage("upload scripts", upload_scripts)
     if repository_host:
         same_version = on_cluster(VersionChangesEverywhere(context))
         yield Stage("pgBackRest version on every host", same_version, requirement=True)
-        yield Stage(StageId.REPOSITORY, per_host(context, [repository_host], repository_server_resources))
+        yield Stage(
+            "repository",
+            per_host(context, [repository_host], repository_server_resources),
+            id=StageId.REPOSITORY,
+        )
     if unused := _unused_combined_servers(context) + _unused_proxy_servers(context):
         yield Stage("remove unused repository servers", unused)
-    yield Stage(StageId.BACKUP_AGENTS, per_host(context, context.db_hosts, agent_resources))
+    yield Stage("db hosts", per_host(context, context.db_hosts, agent_resources), id=StageId.BACKUP_AGENTS)
     yield Stage("repositories", on_cluster(repositories_reachable_probe(context)))
     yield from wal_stream.stages(context)
 
@@ -105,7 +109,7 @@ def steps_with_initial_data(initial: InitialData, capabilities: Capabilities) ->
         checks = on_each(context.db_names, NoExistingCluster(context))
         empty = Stage("db hosts are empty", checks, requirement=True)
         usual = s02_patroni.stages(context, first_data=_initial_restore_stages(context, initial))
-        return [empty, *(stage for stage in usual if stage.title is not StageId.NO_INTERRUPTED_RESTORE)]
+        return [empty, *(stage for stage in usual if stage.id is not StageId.NO_INTERRUPTED_RESTORE)]
 
     return [
         replace(step, stages=patroni_stages) if step is PATRONI else step for step in all_steps(capabilities)
