@@ -297,7 +297,7 @@ DISTURBANCES = (
         catalogue.undo_steps_for_power_cut,
         None,
         {},
-        mends=True,
+        needs_undo=True,
         power=True,
         hold=8.0,
     ),

@@ -4,7 +4,12 @@ import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from kbpg.cluster.replicas import ReplicaState, RoomFact, check_disk_space_for_clone, disk_space_for_clone
+from kbpg.cluster.replicas import (
+    DirectorySpaceFact,
+    ReplicaState,
+    check_disk_space_for_clone,
+    disk_space_for_clone,
+)
 from kbpg.common.errors import Refused
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.model import Runtime
@@ -63,7 +68,7 @@ class FileSystemFact(ShellFact[tuple[int, int]]):
 def read_data_size(runtime: Runtime, host: str) -> int:
     """Return the size in bytes of a host's data, including tablespaces. What cannot be read counts as 0."""
     paths = host_paths(runtime.context)
-    directory = RoomFact(paths.data_mount, paths.pgdata)
+    directory = DirectorySpaceFact(paths.data_mount, paths.pgdata)
     tablespaces = _tablespace_sizes_fact(runtime)
     mounted = bool(runtime.context.inventory.postgresql.mounts)
     facts = runtime.refresh_facts({host: (directory, tablespaces) if mounted else (directory,)})

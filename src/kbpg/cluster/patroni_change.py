@@ -121,14 +121,14 @@ def request_patroni_change(
     Raises `PatroniRefused` if it is rejected (`PatroniUnauthorized` for 401), `LockLost` if it was not sent,
     `OutcomeUnknown` if Patroni may still carry it out, and another `HostError` if Patroni could not be reached.
     """
-    asked = f"{method} {path}"
+    request_line = f"{method} {path}"
     try:
         answer = send_patroni_request(context, host, method, path, body, timeout, anyway=anyway)
     except (rest.TlsRequired, ssl.SSLCertVerificationError, ConnectionRefusedError) as error:
         hint = NO_TLS_HINT if isinstance(error, rest.TlsRequired) else None
-        raise HostError(host.name, f"could not send {asked} to Patroni: {error}", hint=hint) from error
+        raise HostError(host.name, f"could not send {request_line} to Patroni: {error}", hint=hint) from error
     except (OSError, http.client.HTTPException) as error:
-        why = f"Patroni did not respond to {asked}: {error}; the request may still take effect"
+        why = f"Patroni did not respond to {request_line}: {error}; the request may still take effect"
         raise OutcomeUnknown(host.name, why) from error
     if answer.status < 300:
         return
@@ -136,10 +136,12 @@ def request_patroni_change(
     if answer.status in UNCERTAIN_STATUSES and not DEFINITE_REJECTION.search(message):
         why = message or f"{consensus_store(context).title} did not confirm it in time"
         raise OutcomeUnknown(
-            host.name, f"Patroni has not completed {asked}, which may take effect later: {why}"
+            host.name, f"Patroni has not completed {request_line}, which may take effect later: {why}"
         )
     kind = PatroniUnauthorized if answer.status == UNAUTHORIZED else PatroniRefused
-    raise kind(host.name, f"Patroni rejected {asked} with HTTP {answer.status}{message and f': {message}'}")
+    raise kind(
+        host.name, f"Patroni rejected {request_line} with HTTP {answer.status}{message and f': {message}'}"
+    )
 
 
 def response_message(answer: Response) -> str:

@@ -555,9 +555,9 @@ def clear_leftover_pause(runtime: Runtime, name: str, *, resume: bool) -> str:
     """
     host = runtime.hosts[name]
     if resume:
-        told = host.run(signal_container_command(PGBOUNCER, "USR2"), check=False)
-        if not told.ok and not any(text in told.stderr for text in NOT_RUNNING):
-            return f"could not resume PgBouncer: {told.stderr.strip() or f'exit status {told.status}'}"
+        output = host.run(signal_container_command(PGBOUNCER, "USR2"), check=False)
+        if not output.ok and not any(text in output.stderr for text in NOT_RUNNING):
+            return f"could not resume PgBouncer: {output.stderr.strip() or f'exit status {output.status}'}"
     PAUSE_STATE.remove(runtime.context, host)
     return ""
 

@@ -263,7 +263,7 @@ def choose_switchover_candidate(runtime: Runtime, leaving: str, to: str = "") ->
     runtime.context.inventory.topology.require_promotable(to)
     if to == leaving:
         raise UsageError(f"{to} is already the primary")
-    told = False
+    reported = False
     for _ in runtime.poll(candidate_timeout(runtime.context), each=[leaving, to]):
         found = [each for each in list_switchover_candidates(runtime, leaving) if to in ("", each.name)]
         if found and not found[0].why_not:
@@ -271,9 +271,9 @@ def choose_switchover_candidate(runtime: Runtime, leaving: str, to: str = "") ->
         passing = [each for each in found if each.passing]
         if not passing:
             break
-        if not told:
+        if not reported:
             runtime.report("waiting for " + "; ".join(each.describe() for each in passing))
-            told = True
+            reported = True
     if to:
         raise Refused(f"{to} cannot take over from {leaving}: {found[0].why_not}", hint="kbpg status")
     detail = [each.describe() for each in found]
@@ -384,11 +384,11 @@ def _check_system_identifiers(seen: ReplicaState) -> str | None:
         return f"could not read the system identifier of {seen.single_primary}"
     if not seen.recorded:
         return f"{seen.host} has no record of which cluster its data belongs to"
-    leads = f"the primary {seen.single_primary} has {seen.leader_identifier}"
+    primary_identity = f"the primary {seen.single_primary} has {seen.leader_identifier}"
     if seen.recorded != seen.leader_identifier:
-        return f"the ownership record on {seen.host} has system identifier {seen.recorded}, but {leads}"
+        return f"the ownership record on {seen.host} has system identifier {seen.recorded}, but {primary_identity}"
     if seen.identifier and seen.identifier != seen.leader_identifier:
-        return f"the data on {seen.host} has system identifier {seen.identifier}, but {leads}"
+        return f"the data on {seen.host} has system identifier {seen.identifier}, but {primary_identity}"
     return seen.foreign
 
 
@@ -404,12 +404,12 @@ def disk_space_for_clone(leader_size: int) -> int:
 
 def check_disk_space_for_clone(seen: ReplicaState, *, keep: bool) -> str | None:
     """Return why a clone does not fit on the disk, or None. With `keep`, the existing data stays next to it."""
-    room = seen.free + (0 if keep else seen.size)
-    if room < disk_space_for_clone(seen.leader_size):
+    available = seen.free + (0 if keep else seen.size)
+    if available < disk_space_for_clone(seen.leader_size):
         beside = " in addition to the existing data" if keep else ""
         return (
             f"a clone needs {disk_space_for_clone(seen.leader_size) >> 20} MB on {seen.host}{beside}, "
-            f"but only {room >> 20} MB are free"
+            f"but only {available >> 20} MB are free"
         )
     return None
 
@@ -445,7 +445,7 @@ _RECOVERY_STATE_QUERY = "select pg_is_in_recovery(), (pg_control_system()).syste
 
 
 @dataclass(frozen=True)
-class RoomFact(ShellFact[tuple[int, int]]):
+class DirectorySpaceFact(ShellFact[tuple[int, int]]):
     """The size in bytes of the directory `path` (0 if it does not exist), and the free bytes at `mount`."""
 
     mount: str
@@ -489,21 +489,21 @@ class ReplicaInspector:
         self.member = member_status_fact(context)
         self._data = DataFact(paths.data_mount)
         self._record = cluster_record_fact(context.inventory)
-        self._room = RoomFact(paths.data_mount, paths.pgdata)
+        self._space = DirectorySpaceFact(paths.data_mount, paths.pgdata)
         self._self = recovery_state_fact(context)
 
     def read_state(self, runtime: Runtime) -> ReplicaState:
         names = self._context.db_names
         host = self._host
         member_facts = consensus_store(self._context).status_and_disk_facts()
-        everywhere: tuple[Fact[object], ...] = (self.node, *member_facts, self._self, self._room)
+        everywhere: tuple[Fact[object], ...] = (self.node, *member_facts, self._self, self._space)
         queries: dict[str, tuple[Fact[object], ...]] = dict.fromkeys(names, everywhere)
         facts = runtime.refresh_facts({**queries, host: (*everywhere, self._data, self._record)})
         nodes = {name: facts.get_or_none(self.node, name) for name in names}
         leaders = tuple(name for name, node in nodes.items() if node and node.is_primary)
         mine = facts.get_or_none(self._self, host)
         leads = bool(mine and mine[0][0] is False)
-        space = facts.get_or_none(self._room, host)
+        space = facts.get_or_none(self._space, host)
         size, free = space or (0, 0)
         seen = ReplicaState(host, leaders, leads, is_measured=space is not None, size=size, free=free)
         return self._add_data_ownership(facts, self._add_primary_state(runtime, seen))
@@ -522,7 +522,7 @@ class ReplicaInspector:
             quorum=bool(member and member.has_quorum),
             leader_identifier=str(its[0][1]) if its else "",
             reaches_leader=self._can_connect_to_primary(runtime, leader),
-            leader_size=(facts.get_or_none(self._room, leader) or (0, 0))[0],
+            leader_size=(facts.get_or_none(self._space, leader) or (0, 0))[0],
         )
 
     def _add_data_ownership(self, facts: Facts, seen: ReplicaState) -> ReplicaState:

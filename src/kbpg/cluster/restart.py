@@ -30,7 +30,7 @@ the first within 4 s of its own start on a busy host."""
 
 
 @dataclass(frozen=True)
-class MendingFact(ShellFact[bool]):
+class RewindRunningFact(ShellFact[bool]):
     """Whether pg_rewind, or the crash recovery that precedes it, is running on a host."""
 
     key = "rewind running"
@@ -49,20 +49,20 @@ def await_rewind(runtime: Runtime, host: str) -> None:
     `NotConverged` if it stalls, and `HostError` if the connection to the host is lost.
     """
     node = NodeFact(runtime.context.inventory.ports.patroni)
-    rewinding = MendingFact()
-    at_work = time.monotonic()
-    told = False
+    rewinding = RewindRunningFact()
+    last_active = time.monotonic()
+    reported = False
     for _ in poll_while_advancing(runtime, [host], REWIND_TIMEOUT):
         facts = runtime.refresh_facts({host: (node, rewinding)})
         status = facts.get_or_none(node, host)
         if status and (status.receiving or status.is_replaying_backlog):
             return
         if facts.get_or_none(rewinding, host):
-            at_work = time.monotonic()
-            if not told:
+            last_active = time.monotonic()
+            if not reported:
                 runtime.report(f"{host}: waiting for Patroni to finish pg_rewind")
-            told = True
-        elif time.monotonic() - at_work >= REWIND_IDLE_SECONDS:
+            reported = True
+        elif time.monotonic() - last_active >= REWIND_IDLE_SECONDS:
             return
     raise NotConverged(f"cannot restart {host}: Patroni is still running pg_rewind", hint="kbpg status")
 

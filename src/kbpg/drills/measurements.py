@@ -122,7 +122,11 @@ def client_downtime(found: DrillResult, access: AccessPath) -> Downtime:
 
 
 def primary_timelines(found: DrillResult) -> list[int]:
-    return list(dict.fromkeys(look.node.timeline for look in found.looks if look.node and look.is_primary))
+    return list(
+        dict.fromkeys(
+            sample.node.timeline for sample in found.node_samples if sample.node and sample.is_primary
+        )
+    )
 
 
 def all_events_in_order(found: DrillResult) -> list[Event]:
@@ -131,9 +135,14 @@ def all_events_in_order(found: DrillResult) -> list[Event]:
 
 
 def _infer_failover_events(found: DrillResult) -> Iterable[Event]:
-    after = [look for look in found.looks if look.at >= found.fault_at]
+    after = [sample for sample in found.node_samples if sample.at >= found.fault_at]
     before = next(
-        (look for look in reversed(found.looks) if look.is_primary and look.at < found.fault_at), None
+        (
+            sample
+            for sample in reversed(found.node_samples)
+            if sample.is_primary and sample.at < found.fault_at
+        ),
+        None,
     )
     if before is not None:
         leaderless = next((x for x in after if x.leader is not None and x.leader != before.host), None)

@@ -31,7 +31,7 @@ class Drill:
     """A fault, its target, and how to undo it.
 
     `aim` chooses the target ("" for the whole cluster), and `strike` injects the fault. `undo` returns the undo
-    steps. If `mends` is set, the drill runs them after the fault has lasted `hold` seconds and, with `recovers`,
+    steps. If `needs_undo` is set, the drill runs them after the fault has lasted `hold` seconds and, with `recovers`,
     clients have resumed. Otherwise the cluster must recover by itself, and the steps only serve a killed drill.
 
     `approach` runs before the fault while clients are active, `meanwhile` after the fault, and `afterwards` after
@@ -53,7 +53,7 @@ class Drill:
     undo: UndoSteps
     predicted: Fault | None
     goals: Mapping[str, float]
-    mends: bool = False
+    needs_undo: bool = False
     recovers: bool = True
     hold: float = 2.0
     lab: bool = False

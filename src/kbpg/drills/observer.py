@@ -132,13 +132,13 @@ class NodeSample:
 
 
 class Observer:
-    """A context manager that polls every node and appends the results to `looks`."""
+    """A context manager that polls every node and appends the results to `node_samples`."""
 
     def __init__(self, context: Context, links: ReconnectingHosts, clock: Callable[[], float]) -> None:
         self._context = context
         self._links = links
         self._clock = clock
-        self.looks: list[NodeSample] = []
+        self.node_samples: list[NodeSample] = []
         self._latest: dict[str, NodeSample] = {}
         self._ends = threading.Event()
         self._pollers: list[Task[None]] = []
@@ -156,16 +156,16 @@ class Observer:
     @property
     def current_primary(self) -> str:
         """Return the node whose latest poll says that it is the primary; "" if none or several do."""
-        leaders = [look.host for look in self._latest.values() if look.is_primary]
+        leaders = [sample.host for sample in self._latest.values() if sample.is_primary]
         return leaders[0] if len(leaders) == 1 else ""
 
     def replication_problem(self) -> str:
         """Return why there is not exactly one primary with all other nodes streaming from it, or ""."""
         names = self._context.db_names
         latest = dict(self._latest)
-        silent = [name for name in names if (look := latest.get(name)) is None or look.node is None]
-        if silent:
-            return f"Patroni on {', '.join(silent)} is not responding"
+        unresponsive = [name for name in names if (sample := latest.get(name)) is None or sample.node is None]
+        if unresponsive:
+            return f"Patroni on {', '.join(unresponsive)} is not responding"
         knowledge = FactStore()
         node = NodeFact(self._context.inventory.ports.patroni)
         for name in names:
@@ -176,15 +176,15 @@ class Observer:
 
     def _poll_node_until_stopped(self, name: str) -> None:
         while not self._ends.wait(NODE_POLL_INTERVAL):
-            asked = self._clock()
+            polled_at = self._clock()
             try:
-                look = self._links.call_on_host(name, partial(self._sample_node, asked))
+                sample = self._links.call_on_host(name, partial(self._sample_node, polled_at))
             except HostError:
-                look = NodeSample(asked, name, None)
-            self._latest[name] = look
-            self.looks.append(look)
+                sample = NodeSample(polled_at, name, None)
+            self._latest[name] = sample
+            self.node_samples.append(sample)
 
-    def _sample_node(self, asked: float, host: Writer) -> NodeSample:
+    def _sample_node(self, polled_at: float, host: Writer) -> NodeSample:
         port = self._context.inventory.ports.patroni
         node = NodeFact(port)
         cluster = ClusterFact(port)
@@ -194,9 +194,9 @@ class Observer:
             answer = rest.request(host, "GET", port, cluster.path, timeout=NODE_TIMEOUT)
             members = cluster.parse(answer.status, answer.body)
         except OSError, http.client.HTTPException, NotKnown:
-            return NodeSample(asked, host.name, None)
+            return NodeSample(polled_at, host.name, None)
         leader = next((member.name for member in members if member.role in ("leader", "standby_leader")), "")
-        return NodeSample(asked, host.name, status, leader)
+        return NodeSample(polled_at, host.name, status, leader)
 
 
 # --- Waiting for a healthy cluster ---

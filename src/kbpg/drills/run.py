@@ -186,7 +186,7 @@ class DrillResult:
     seconds: float = 0.0
     events: list[Event] = field(default_factory=list)
     attempts: dict[AccessPath, list[Attempt]] = field(default_factory=dict)
-    looks: list[NodeSample] = field(default_factory=list)
+    node_samples: list[NodeSample] = field(default_factory=list)
     tally: RowVerification | None = None
     problems: list[str] = field(default_factory=list)
     set_aside: set[int] = field(default_factory=set)
@@ -199,8 +199,10 @@ class DrillResult:
     @property
     def system_identifier(self) -> str:
         """Return the system identifier that the latest primary reported; "" if none did."""
-        told = [look.node.system_identifier for look in self.looks if look.node and look.is_primary]
-        return next((each for each in reversed(told) if each), "")
+        identifiers = [
+            sample.node.system_identifier for sample in self.node_samples if sample.node and sample.is_primary
+        ]
+        return next((each for each in reversed(identifiers) if each), "")
 
 
 def run_drill(
@@ -225,7 +227,7 @@ def run_drill(
             workload.stop()
         found.seconds = clock()
     found.attempts = {access: workload.attempts(access) for access in AccessPath}
-    found.looks = sorted(observer.looks, key=lambda look: look.at)
+    found.node_samples = sorted(observer.node_samples, key=lambda sample: sample.at)
     _verify_stored_rows(
         drill_cluster, found, workload.attempts(AccessPath.POOLED, AccessPath.DIRECT, AccessPath.INSIDE)
     )
@@ -243,7 +245,7 @@ def _run_drill_phases(
         found.events.append(Event(clock(), kind, text))
         drill_cluster.report(f"{clock() - found.fault_at:6.1f} s  {text}")
 
-    scene = RunningDrill(
+    running = RunningDrill(
         drill_cluster, target, workload, clock, record_event, drill.hold, found.problems, found.set_aside
     )
     workload.wait_for_clients_to_succeed(0.0, FIRST_SUCCESS_TIMEOUT)
@@ -259,13 +261,13 @@ def _run_drill_phases(
         drill.approach(drill_cluster, target)
         found.fault_at = clock()
         record_event("fault", f"{target}: {drill.summary}" if target else drill.summary)
-        _inject_fault_and_wait(found, scene)
+        _inject_fault_and_wait(found, running)
     except KbpgError as error:
         found.problems.append(error.message)
-    if drill.mends:
+    if drill.needs_undo:
         _undo_fault(drill_cluster, found, record_event)
     try:
-        drill.afterwards(scene)
+        drill.afterwards(running)
         leader = wait_until_healthy(drill_cluster, observer)
         found.whole = True
         record_event(
@@ -278,21 +280,21 @@ def _run_drill_phases(
         found.problems.append(error.message)
 
 
-def _inject_fault_and_wait(found: DrillResult, scene: RunningDrill) -> None:
+def _inject_fault_and_wait(found: DrillResult, running: RunningDrill) -> None:
     """Inject the fault, then wait until clients resume or for its planned duration. Raises `KbpgError`."""
     drill = found.drill
-    clock = scene.clock
-    progress = Progress(scene.drill_cluster.report)
+    clock = running.clock
+    progress = Progress(running.drill_cluster.report)
     progress.begin(DrillPhase.INJECT)
-    drill.strike(scene.drill_cluster, found.target)
+    drill.strike(running.drill_cluster, found.target)
     after = clock()  # successes before the fault was in place do not count
-    drill.meanwhile(scene)
+    drill.meanwhile(running)
     progress.begin(DrillPhase.FAULT_ACTIVE)
     if drill.planned:
-        scene.happened("done", "the operation has finished")
+        running.happened("done", "the operation has finished")
     if drill.recovers:
-        scene.workload.wait_for_clients_to_succeed(
-            after + (drill.hold if drill.mends else 0.0), clock() + CLIENT_RECOVERY_TIMEOUT
+        running.workload.wait_for_clients_to_succeed(
+            after + (drill.hold if drill.needs_undo else 0.0), clock() + CLIENT_RECOVERY_TIMEOUT
         )
     else:
         time.sleep(max(0.0, after + drill.hold - clock()))

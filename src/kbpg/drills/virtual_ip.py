@@ -30,11 +30,11 @@ def stop_pgbouncer(drill_cluster: DrillCluster, target: str) -> None:
     drill_cluster.links.call_on_host(target, lambda host: host.run(["docker", "kill", PGBOUNCER]))
 
 
-def await_move(scene: RunningDrill) -> None:
+def await_move(running: RunningDrill) -> None:
     """Wait until the former holder can connect to the address on another proxy. Raises `NotConverged`."""
-    drill_cluster = scene.drill_cluster
-    inventory = scene.drill_cluster.context.inventory
+    drill_cluster = running.drill_cluster
+    inventory = running.drill_cluster.context.inventory
     fact = ReachableFact(str(inventory.cluster.virtual_ip), inventory.ports.pgbouncer)
-    if not Poll(MOVE_TIMEOUT, POLL_INTERVAL).until(lambda: drill_cluster.runtime.read(fact, scene.target)):
-        raise NotConverged(f"{fact.address} did not move from {scene.target} within {MOVE_TIMEOUT:g} s")
-    scene.happened("moved", f"{fact.address} accepts connections on {current_holder(drill_cluster)}")
+    if not Poll(MOVE_TIMEOUT, POLL_INTERVAL).until(lambda: drill_cluster.runtime.read(fact, running.target)):
+        raise NotConverged(f"{fact.address} did not move from {running.target} within {MOVE_TIMEOUT:g} s")
+    running.happened("moved", f"{fact.address} accepts connections on {current_holder(drill_cluster)}")

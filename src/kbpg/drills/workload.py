@@ -197,17 +197,21 @@ class Client:
         first = self._next
         self._next += self._rows
         self._warned = deciding = False
-        told: tuple[float, int] = (0.0, 0)
+        rows_by_outcome: tuple[float, int] = (0.0, 0)
         try:
             if self._rows == 1:
                 deciding = True
-                told = connection.execute(INSERT_SQL, (self.number, first)).fetchone() or told
+                rows_by_outcome = (
+                    connection.execute(INSERT_SQL, (self.number, first)).fetchone() or rows_by_outcome
+                )
             else:
                 connection.execute("begin")
                 connection.execute(INSERT_SQL, (self.number, first))
                 if self.hold:
                     self._hold_transaction(connection, self.hold())
-                told = connection.execute(INSERT_SQL, (self.number, first + 1)).fetchone() or told
+                rows_by_outcome = (
+                    connection.execute(INSERT_SQL, (self.number, first + 1)).fetchone() or rows_by_outcome
+                )
                 deciding = True
                 connection.execute("commit")
         except CLIENT_ERRORS as error:
@@ -218,7 +222,10 @@ class Client:
             )
             return False
         self._record_attempt(
-            begun, first, AttemptOutcome.UNKNOWN if self._warned else AttemptOutcome.ACKNOWLEDGED, told=told
+            begun,
+            first,
+            AttemptOutcome.UNKNOWN if self._warned else AttemptOutcome.ACKNOWLEDGED,
+            told=rows_by_outcome,
         )
         return True
 
@@ -250,13 +257,24 @@ class Client:
         first: int,
         outcome: AttemptOutcome,
         error: Exception | None = None,
-        told: tuple[float, int] = (0.0, 0),
+        rows_by_outcome: tuple[float, int] = (0.0, 0),
     ) -> None:
         ended = self.clock()
         rows = self._rows if first else 0
         text = _first_line(error)
         self.attempts.append(
-            Attempt(self.number, first, rows, begun, ended, outcome, text, *told, self._held, self.proxy)
+            Attempt(
+                self.number,
+                first,
+                rows,
+                begun,
+                ended,
+                outcome,
+                text,
+                *rows_by_outcome,
+                self._held,
+                self.proxy,
+            )
         )
         self._held = 0.0
         if outcome is AttemptOutcome.ACKNOWLEDGED:
@@ -338,12 +356,14 @@ def compare_attempts_with_rows(
 
     Rows that were acknowledged on a timeline in `set_aside` must not exist.
     """
-    told: dict[AttemptOutcome, set[tuple[int, int]]] = {outcome: set() for outcome in AttemptOutcome}
+    rows_by_outcome: dict[AttemptOutcome, set[tuple[int, int]]] = {
+        outcome: set() for outcome in AttemptOutcome
+    }
     aside = set[tuple[int, int]]()
     terms: dict[int, TimelineWritePeriod] = {}
     for attempt in attempts:
         numbers = ((attempt.client, n) for n in attempt.row_numbers)
-        (aside if attempt.timeline in set_aside else told[attempt.outcome]).update(numbers)
+        (aside if attempt.timeline in set_aside else rows_by_outcome[attempt.outcome]).update(numbers)
         if attempt.timeline and attempt.outcome is AttemptOutcome.ACKNOWLEDGED:
             known = terms.get(attempt.timeline, TimelineWritePeriod(attempt.at, attempt.at))
             terms[attempt.timeline] = TimelineWritePeriod(
@@ -351,12 +371,12 @@ def compare_attempts_with_rows(
             )
     there = {(row.client, row.n) for row in rows}
     return RowVerification(
-        acknowledged=len(told[AttemptOutcome.ACKNOWLEDGED]),
-        unknown=len(told[AttemptOutcome.UNKNOWN]),
-        lost=len(told[AttemptOutcome.ACKNOWLEDGED] - there),
+        acknowledged=len(rows_by_outcome[AttemptOutcome.ACKNOWLEDGED]),
+        unknown=len(rows_by_outcome[AttemptOutcome.UNKNOWN]),
+        lost=len(rows_by_outcome[AttemptOutcome.ACKNOWLEDGED] - there),
         duplicated=sum(row.copies > 1 for row in rows),
-        refused_there=len(told[AttemptOutcome.REFUSED] & there),
-        unknown_there=len(told[AttemptOutcome.UNKNOWN] & there),
+        refused_there=len(rows_by_outcome[AttemptOutcome.REFUSED] & there),
+        unknown_there=len(rows_by_outcome[AttemptOutcome.UNKNOWN] & there),
         terms=dict(sorted(terms.items())),
         aside_there=len(aside & there),
     )

@@ -75,11 +75,11 @@ class WriteOutageGuard:
     def add_rollback_result(self, error: KbpgError, rollback: RollbackResult) -> None:
         """Wait for writes after a rollback, and report the result in `error`."""
         since = time.monotonic()
-        silent = self.canary.wait_for_failing_routes(since, WRITE_RECOVERY_TIMEOUT)
+        failing = self.canary.wait_for_failing_routes(since, WRITE_RECOVERY_TIMEOUT)
         lines = [f"rolled back: {made.name}" for made in rollback.undone]
         lines += [f"not rolled back: {text}" for text in rollback.problems]
-        if silent:
-            lines += [f"writes through {way.name} still fail: {way.seen}" for way in silent]
+        if failing:
+            lines += [f"writes through {way.name} still fail: {way.seen}" for way in failing]
             hint = "kbpg diagnose"
         elif isinstance(error, WriteOutage) and not rollback.undone:
             lines.append("writes resumed, although nothing was rolled back")

@@ -45,7 +45,7 @@ def query_hosts(
     queries: FactsByHost,
     *,
     deadline: float = QUERY_TIMEOUT,
-    patient: bool = True,
+    retry_all: bool = True,
     late: ResponseTimeouts | None = None,
     before_waiting: Callable[[Facts], None] = lambda facts: None,
 ) -> Facts:
@@ -53,7 +53,7 @@ def query_hosts(
 
     Within that time, the members are polled again if an election is in progress. Afterwards, where Patroni
     responded, PostgreSQL and the member are retried, as is a member that is disconnected from a live one. That adds
-    up to `RETRY_DELAY` + `RETRY_TIMEOUT` seconds. Only if `patient` is PostgreSQL retried, and an HAProxy that is
+    up to `RETRY_DELAY` + `RETRY_TIMEOUT` seconds. Only if `retry_all` is PostgreSQL retried, and an HAProxy that is
     about to route to a new primary. With `late`, queries that time out are waited for that long instead.
     `before_waiting` gets the results so far, ahead of any such wait or retry.
     Nothing is awaited or retried on a network that is known to drop full-size packets.
@@ -79,7 +79,7 @@ def query_hosts(
         overdue = _overdue_queries(seen, queries)
         LateAnswers(readers, batch, started, knowledge, late).wait_for(overdue)
 
-    retries = _select_retries(seen, queries, overdue, members, patient=patient)
+    retries = _select_retries(seen, queries, overdue, members, retry_all=retry_all)
     if retries and not has_narrow_path(seen, queries):
         knowledge.update_from(_retry(readers, retries, seen))
     return seen
@@ -91,7 +91,7 @@ def _select_retries(
     overdue: FactsByHost,
     members: Mapping[str, MemberFact],
     *,
-    patient: bool,
+    retry_all: bool,
 ) -> FactsByHost:
     """Return the queries to retry, except the `overdue` ones that have timed out again."""
     cut_off = _members_missing_a_live_partner(seen, members)
@@ -99,8 +99,8 @@ def _select_retries(
     for name, facts in queries.items():
         given_up = {fact.key for fact in timed_out_queries(seen, name, overdue.get(name, ()))}
         others = [fact for fact in facts if fact.key not in given_up]
-        found = [*_queries_to_retry(seen, name, others, sql=patient), *cut_off.get(name, ())]
-        if patient:
+        found = [*_queries_to_retry(seen, name, others, sql=retry_all), *cut_off.get(name, ())]
+        if retry_all:
             found += [fact for fact in facts if _is_about_to_route(seen, name, fact)]
         if found:
             retries[name] = found
@@ -181,9 +181,9 @@ def _wait_for_election(
         ends = max(ends, time.monotonic() + ELECTION_TIMEOUT)
     until = min(ends - ELECTION_POLL_INTERVAL, time.monotonic() + ELECTION_TIMEOUT)
     for _ in Poll(until - time.monotonic(), ELECTION_POLL_INTERVAL):
-        again = QueryBatch()
-        again.start_queries(readers, {name: [members[name]] for name in found})
-        found |= collect_member_status(again, ends)
+        retry = QueryBatch()
+        retry.start_queries(readers, {name: [members[name]] for name in found})
+        found |= collect_member_status(retry, ends)
         if not _is_electing(found):
             break
     return found

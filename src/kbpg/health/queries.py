@@ -168,10 +168,10 @@ class UsageFact(ShellFact[tuple[DiskUsage, ...]]):
         root = (
             r"""sed -n 's/.*"data-root"[[:space:]]*:[[:space:]]*"\([^"]*\)".*/\1/p' /etc/docker/daemon.json"""
         )
-        asked = " ".join(shlex.quote(path) for path in self.paths)
+        arguments = " ".join(shlex.quote(path) for path in self.paths)
         return (
             f"root=$({root} 2>/dev/null); "
-            f"stat -f -c '%i %b %a %S %c %d %n' -- {asked} \"${{root:-{DOCKER_ROOT}}}\" {CONTAINERD_ROOT}"
+            f"stat -f -c '%i %b %a %S %c %d %n' -- {arguments} \"${{root:-{DOCKER_ROOT}}}\" {CONTAINERD_ROOT}"
         )
 
     def parse(self, output: Output) -> tuple[DiskUsage, ...]:

@@ -355,7 +355,7 @@ RepairKey = tuple[str, str, tuple[tuple[str, str], ...]]
 
 
 class RepairVerdict(StrEnum):
-    MENDED = "mended"
+    FIXED = "mended"
     USELESS = "did not help"
     FAILED = "failed"
     REFUSED = "refused"
@@ -479,7 +479,7 @@ def _classify_repair_outcome(finding: Finding, after: Diagnosis, error: KbpgErro
     if finding.key not in _unresolved_finding_keys(after) and not (
         error and _may_be_masked_by_host_fault(finding, after)
     ):
-        return RepairVerdict.MENDED
+        return RepairVerdict.FIXED
     if isinstance(error, Refused):
         return RepairVerdict.REFUSED
     return RepairVerdict.FAILED if error else RepairVerdict.USELESS

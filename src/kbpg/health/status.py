@@ -179,7 +179,7 @@ def collect_status(
         if inventory.has_explicit_connect_timeout(h)
     ]
     timeout = deadline or max([QUERY_DEADLINE, *timeouts])
-    facts = query_hosts(hosts, queries, deadline=timeout, patient=False, late=STATUS_TIMEOUTS)
+    facts = query_hosts(hosts, queries, deadline=timeout, retry_all=False, late=STATUS_TIMEOUTS)
     if (in_use := effective_context(context, facts)) is not context:
         return collect_status(in_use, hosts, lost, missing=missing, deadline=deadline)
     facts = _with_damaged_pages(context, hosts, facts, ask)

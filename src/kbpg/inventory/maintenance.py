@@ -109,36 +109,36 @@ class Maintenance(Section):
         days = ", ".join(day for day in WEEKDAYS if day in self.days)
         return f"{days} at {self.start} {self.time_zone}, for {self.duration / HOUR:g} h"
 
-    def format_time(self, moment: datetime) -> str:
-        return f"{moment.astimezone(_load_zone(self.time_zone)):%a %Y-%m-%d %H:%M %Z}"
+    def format_time(self, when: datetime) -> str:
+        return f"{when.astimezone(_load_zone(self.time_zone)):%a %Y-%m-%d %H:%M %Z}"
 
-    def windows_after(self, moment: datetime) -> Iterator[Window]:
-        """Yield the windows that end after `moment`, in order and without end.
+    def windows_after(self, when: datetime) -> Iterator[Window]:
+        """Yield the windows that end after `when`, in order and without end.
 
         When clocks change, a start time that is skipped moves forward with them, and a repeated one counts once.
         """
         zone = _load_zone(self.time_zone)
-        day = moment.astimezone(zone).date() - timedelta(days=1)
+        day = when.astimezone(zone).date() - timedelta(days=1)
         while True:
             start = datetime.combine(day, time.fromisoformat(self.start), zone).astimezone(UTC)
             end = start + timedelta(seconds=self.duration)
-            if WEEKDAYS[day.weekday()] in self.days and end > moment:
+            if WEEKDAYS[day.weekday()] in self.days and end > when:
                 yield Window(start, end - timedelta(seconds=self.margin), end)
             day += timedelta(days=1)
 
-    def next_window(self, moment: datetime) -> Window:
-        return next(window for window in self.windows_after(moment) if window.start > moment)
+    def next_window(self, when: datetime) -> Window:
+        return next(window for window in self.windows_after(when) if window.start > when)
 
-    def open_window(self, moment: datetime) -> Window | None:
-        """Return the window in which work may start at `moment`."""
-        window = next(self.windows_after(moment))
-        return window if window.start <= moment < window.cutoff else None
+    def open_window(self, when: datetime) -> Window | None:
+        """Return the window in which work may start at `when`."""
+        window = next(self.windows_after(when))
+        return window if window.start <= when < window.cutoff else None
 
-    def first_overlap(self, other: Maintenance, moment: datetime) -> Window | None:
+    def first_overlap(self, other: Maintenance, when: datetime) -> Window | None:
         """Search a whole year, because two time zones may change their clocks on different days."""
-        for window in self.windows_after(moment):
+        for window in self.windows_after(when):
             if next(other.windows_after(window.start)).start < window.end:
                 return window
-            if window.start > moment + timedelta(days=366):
+            if window.start > when + timedelta(days=366):
                 break
         return None

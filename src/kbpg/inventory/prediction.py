@@ -262,9 +262,9 @@ def predict_data_loss(inventory: Inventory, synchronous: int | None = None) -> D
 def _routing_delay(inventory: Inventory) -> Range:
     """Return the seconds until clients reach the new primary: HAProxy's checks, then PgBouncer's next login."""
     haproxy = inventory.haproxy
-    again = haproxy.check_fast_interval / 1000
-    most = (max(haproxy.check_rise, haproxy.check_fall) - 1) * again
-    return (haproxy.check_rise - 1) * again, haproxy.check_interval / 1000 + most + LOGIN_RETRY
+    fast_interval = haproxy.check_fast_interval / 1000
+    most = (max(haproxy.check_rise, haproxy.check_fall) - 1) * fast_interval
+    return (haproxy.check_rise - 1) * fast_interval, haproxy.check_interval / 1000 + most + LOGIN_RETRY
 
 
 def format_prediction(usual: float, low: float, high: float) -> str:

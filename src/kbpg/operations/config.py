@@ -128,8 +128,8 @@ class TrialFact(ShellFact[ValueValidation]):
     def script(self) -> str:
         base = f"/usr/lib/postgresql/{self.major}"
         given = f"{self.name}={self.value}"
-        asked = [*DOCKER_EXEC, f"{base}/bin/postgres", "-D", DATA, "-C", self.name, "-c", given]
-        return f"{shlex.join(asked)} 2>&1"
+        argv = [*DOCKER_EXEC, f"{base}/bin/postgres", "-D", DATA, "-C", self.name, "-c", given]
+        return f"{shlex.join(argv)} 2>&1"
 
     def parse(self, output: Output) -> ValueValidation:
         """Raises `NotKnown` if postgres did not run."""
@@ -230,9 +230,9 @@ def validate_settings(runtime: Runtime, assignments: Sequence[SettingChange]) ->
             [f"{e.name}: {READ_ONLY}" for e, _ in values if known[e.name].context == "internal"]
         )
         major = context.inventory.versions.postgresql
-        asked = {each.name: TrialFact(each.name, value, major) for each, value in values}
-        facts = runtime.refresh_facts({leader: tuple(asked.values())})
-        found = {name: facts.get(fact, leader) for name, fact in asked.items()}
+        argv = {each.name: TrialFact(each.name, value, major) for each, value in values}
+        facts = runtime.refresh_facts({leader: tuple(argv.values())})
+        found = {name: facts.get(fact, leader) for name, fact in argv.items()}
         raise_if_problems([f"{name}: {trial.refused}" for name, trial in found.items() if trial.refused])
         raise_if_problems(
             _check_preload_libraries(
@@ -449,14 +449,14 @@ class ConfigComparison:
     rows: Sequence[SettingRow]
     unknown: str = ""
     pending: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    silent: Mapping[str, str] = field(default_factory=dict)
+    unresponsive: Mapping[str, str] = field(default_factory=dict)
     overrides: Sequence[Override] = ()
     """`apply-all` leaves these alone, so they do not count as differences."""
 
     @property
     def matches_inventory(self) -> bool:
         rows = any(row.differs for row in self.rows)
-        return not (rows or self.unknown or self.silent or any(self.pending.values()))
+        return not (rows or self.unknown or self.unresponsive or any(self.pending.values()))
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -465,7 +465,7 @@ class ConfigComparison:
             "settings": [{**asdict(row), "differs": row.differs} for row in self.rows],
             "inventory_unknown": self.unknown or None,
             "pending_restart": {host: list(names) for host, names in self.pending.items()},
-            "silent": dict(self.silent),
+            "silent": dict(self.unresponsive),
             "overrides": [
                 {"host": each.host, "name": each.name, "value": each.shown_value} for each in self.overrides
             ],
@@ -497,7 +497,7 @@ def compare_config_with_inventory(runtime: Runtime, unreachable: Sequence[str] =
         desired = desired_configuration(context, facts, present)
     except NotKnown as silence:
         unknown = silence.reason
-    pending, silent = _pending_restart_parameters(facts, node, server, names)
+    pending, unresponsive = _pending_restart_parameters(facts, node, server, names)
     rows = build_setting_rows(present, desired)
     limit = (facts.get_or_none(server, leader) or {}).get("temp_file_limit")
     if limit and limit.file.endswith("postgresql.base.conf"):  # from initdb, see services/temp_files.py
@@ -505,7 +505,7 @@ def compare_config_with_inventory(runtime: Runtime, unreachable: Sequence[str] =
     overrides = [
         each for name in reachable for each in parse_overrides(name, facts.get_or_none(overridden, name))
     ]
-    return ConfigComparison(leader, rows, unknown, pending, silent, overrides)
+    return ConfigComparison(leader, rows, unknown, pending, unresponsive, overrides)
 
 
 def build_setting_rows(present: Mapping[str, Any], desired: Mapping[str, Any]) -> list[SettingRow]:
@@ -523,7 +523,7 @@ def _pending_restart_parameters(
 ) -> tuple[dict[str, list[str]], dict[str, str]]:
     """Return the parameters pending a restart on each node, and the errors of nodes that could not be queried."""
     pending: dict[str, list[str]] = {}
-    silent: dict[str, str] = {}
+    unresponsive: dict[str, str] = {}
     for name in names:
         try:
             settings = facts.get(server, name)
@@ -532,5 +532,5 @@ def _pending_restart_parameters(
                 ["reported by Patroni"] if facts.get(node, name).pending_restart else []
             )
         except NotKnown as silence:
-            silent[name] = silence.reason
-    return pending, silent
+            unresponsive[name] = silence.reason
+    return pending, unresponsive

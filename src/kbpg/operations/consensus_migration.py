@@ -152,10 +152,10 @@ class Migration:
                 hint="list the same db hosts as before, finish the migration with kbpg apply-all (and --host, if a "
                 "host is lost), and then change them",
             )
-        asking = self._runtime.hosts[self._hosts[0]]
+        query_host = self._runtime.hosts[self._hosts[0]]
         port = self._old.inventory.ports.patroni
         for host in self._old.db_hosts:
-            if host.name not in self._hosts and is_listening(asking, host.address, port):
+            if host.name not in self._hosts and is_listening(query_host, host.address, port):
                 raise Refused(
                     f"cannot finish the migration without {host.name}: Patroni is running there",
                     hint="restore the SSH connection to it, or power it off",

@@ -45,7 +45,7 @@ class RecoveredSecrets:
     """The secrets found on the hosts. `passwords` is indexed by credentials file key; `sources` are their hosts.
 
     `differing` are keys on which the hosts disagree. `verifiers` are the server's, by role; empty if no PostgreSQL
-    responds. `silent` has the read errors, by host.
+    responds. `unresponsive` has the read errors, by host.
     """
 
     superuser: str = ""
@@ -53,7 +53,7 @@ class RecoveredSecrets:
     sources: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     differing: Mapping[str, Sequence[str]] = field(default_factory=dict)
     verifiers: Mapping[str, str] = field(default_factory=dict, repr=False)
-    silent: Mapping[str, str] = field(default_factory=dict)
+    unresponsive: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def missing_keys(self) -> list[str]:
@@ -112,7 +112,7 @@ def read_password_verifiers(
 
 
 def why_not_recover(context: Context, seen: RecoveredSecrets) -> Refused | None:
-    silent = [f"{name}: {why}" for name, why in seen.silent.items()]
+    unresponsive = [f"{name}: {why}" for name, why in seen.unresponsive.items()]
     if seen.differing:
         return Refused(
             "the hosts have different passwords",
@@ -122,7 +122,7 @@ def why_not_recover(context: Context, seen: RecoveredSecrets) -> Refused | None:
     if seen.missing_keys:
         return Refused(
             f"no host has {', '.join(seen.missing_keys)}",
-            detail=silent,
+            detail=unresponsive,
             hint="bring back a host that has them, or restore the file from your own copy",
         )
     if invalid := find_invalid_passwords(seen.passwords):

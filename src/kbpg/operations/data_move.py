@@ -14,7 +14,7 @@ from pathlib import PurePosixPath
 
 from kbpg.cluster.assessment.host_promises import Service
 from kbpg.cluster.replica_drain import draining_replica
-from kbpg.cluster.replicas import RoomFact
+from kbpg.cluster.replicas import DirectorySpaceFact
 from kbpg.cluster.restart import restart_primary_in_place
 from kbpg.cluster.shutdown import try_checkpoint
 from kbpg.common.errors import LockLost, Refused
@@ -106,8 +106,8 @@ def _plan_move(runtime: Runtime, volume: str) -> Move | None:
         raise Refused(
             f"{target} on {host} has the data of an earlier installation", hint="rename or remove it"
         )
-    size, _ = _read(runtime, RoomFact(paths.data_mount, paths.data_mount))
-    copied, free = _read(runtime, RoomFact(volume, target))
+    size, _ = _read(runtime, DirectorySpaceFact(paths.data_mount, paths.data_mount))
+    copied, free = _read(runtime, DirectorySpaceFact(volume, target))
     needed = int(SPACE_FACTOR * size) - copied
     if free < needed:
         raise Refused(

@@ -126,10 +126,10 @@ class Removal:
 
     def _is_patroni_listening(self, address: str) -> bool:
         """Ask from the primary or another db host, since kbpg may not be able to log in at `address`."""
-        asking = self.primary or next((n for n in self._target.db_names if n in self._runtime.hosts), "")
+        query_host = self.primary or next((n for n in self._target.db_names if n in self._runtime.hosts), "")
         if address not in self._listening:
             port = self._target.inventory.ports.patroni
-            host = self._runtime.hosts.get(asking)
+            host = self._runtime.hosts.get(query_host)
             self._listening[address] = host is not None and is_listening(host, address, port)
         return self._listening[address]
 

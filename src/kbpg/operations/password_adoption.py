@@ -61,13 +61,13 @@ def extract_patroni_passwords(running: RunningPatroniConfig) -> dict[str, Secret
 
 
 def compare_across_hosts(
-    told: Mapping[str, Mapping[str, Secret]],
+    passwords_by_host: Mapping[str, Mapping[str, Secret]],
 ) -> tuple[dict[str, Secret], dict[str, list[str]]]:
     """Return the values on which all hosts agree and, for the other keys, the hosts that disagree."""
     agreed: dict[str, Secret] = {}
     differing: dict[str, list[str]] = {}
-    for name in dict.fromkeys(name for each in told.values() for name in each):
-        by_host = {host: each[name] for host, each in told.items() if name in each}
+    for name in dict.fromkeys(name for each in passwords_by_host.values() for name in each):
+        by_host = {host: each[name] for host, each in passwords_by_host.items() if name in each}
         if len(set(by_host.values())) == 1:
             agreed[name] = next(iter(by_host.values()))
         else:

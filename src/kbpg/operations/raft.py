@@ -484,17 +484,17 @@ class Rebuild:
 
     def _abort_rebuild(self, error: Refused, before: BeforeRebuild) -> Refused:
         """Restart what was running, remove the state file unless an earlier run wrote it, and return the error."""
-        again = [name for name in self.names if before.states.get(name) in ("running", "restarting")]
+        were_running = [name for name in self.names if before.states.get(name) in ("running", "restarting")]
         left = [*error.detail]
         for name in self.names:
             try:
-                if name in again:
+                if name in were_running:
                     self.runtime.hosts[name].run(["docker", "start", PATRONI])
                 if not before.started:
                     RAFT_REBUILD_STATE.remove(self._context, self.runtime.hosts[name])
             except HostError as problem:
                 left.append(f"could not return {name} to its previous state: {problem.reason}")
-        left.append(f"no Raft directory was moved; started again: {', '.join(again) or 'none'}")
+        left.append(f"no Raft directory was moved; started again: {', '.join(were_running) or 'none'}")
         return Refused(error.message, detail=left, hint=error.hint)
 
     def _write_patroni_config(self, name: str, text: str) -> None:
@@ -529,13 +529,13 @@ class Rebuild:
             move_raft_directory_aside(runtime.hosts[name], self._raft, progress.state.id)
             self._start_node(name)
         progress.begin(RaftRebuildPhase.JOIN, host=name, primary=leader)
-        asked = time.monotonic() + AUTO_JOIN_SECONDS
+        add_after = time.monotonic() + AUTO_JOIN_SECONDS
         self._await_condition(
             name,
             "start streaming",
             CLONE_STALL_TIMEOUT,
             [name, leader],
-            lambda: self._has_joined(name, leader, add=time.monotonic() > asked),
+            lambda: self._has_joined(name, leader, add=time.monotonic() > add_after),
         )
 
     def _has_joined(self, name: str, leader: str, *, add: bool) -> bool:

@@ -76,11 +76,11 @@ class RaftPasswordState:
 
     new: Mapping[str, ConsensusMember]
     old: Mapping[str, ConsensusMember]
-    silent: Mapping[str, str]
+    unresponsive: Mapping[str, str]
 
     @property
     def member_count(self) -> int:
-        return len(self.new) + len(self.old) + len(self.silent)
+        return len(self.new) + len(self.old) + len(self.unresponsive)
 
     @property
     def quorum_size(self) -> int:
@@ -103,7 +103,7 @@ def read_raft_password_state(runtime: Runtime) -> RaftPasswordState:
     before = (context.credentials.previous or context.credentials).raft_password
     new = dict[str, ConsensusMember]()
     old = dict[str, ConsensusMember]()
-    silent = dict[str, str]()
+    unresponsive = dict[str, str]()
 
     def query_with_either_password(name: str) -> None:
         try:
@@ -113,19 +113,19 @@ def read_raft_password_state(runtime: Runtime) -> RaftPasswordState:
 
     def query_or_record_error(name: str) -> None:
         if name in context.scope.lost:
-            silent[name] = "the host is lost"
+            unresponsive[name] = "the host is lost"
             return
         try:
             query_with_either_password(name)
         except (NotKnown, HostError) as silence:
-            silent[name] = silence.reason
+            unresponsive[name] = silence.reason
 
     names = context.topology.voters
     parallel_map(query_or_record_error, names)
     return RaftPasswordState(
         {name: new[name] for name in names if name in new},
         {name: old[name] for name in names if name in old},
-        silent,
+        unresponsive,
     )
 
 
@@ -256,7 +256,7 @@ def _restart_remaining_voters(runtime: Runtime, write: WritePatroniFiles) -> lis
     _require_unpaused(runtime)
     seen = _await_member_responses(runtime)
     primary = _await_primary(runtime, READY_TIMEOUT) if seen.has_side_with_majority else None
-    outdated = [name for name in (*seen.silent, *seen.old) if name in runtime.context.scope]
+    outdated = [name for name in (*seen.unresponsive, *seen.old) if name in runtime.context.scope]
     for name in sorted(outdated, key=lambda name: name == primary):
         _restart_replica_with_new_password(runtime, seen, name, "", write)
     _await_primary(runtime, REJOIN_TIMEOUT)
@@ -291,10 +291,10 @@ def _restart_voters_in_turn(runtime: Runtime, write: WritePatroniFiles, proxies:
         else:
             _restart_replica_with_new_password(runtime, seen, host, leader, write)
             lines.append(f"{host} was restarted")
-    if seen.silent:
+    if seen.unresponsive:
         raise NotConverged(
-            f"Raft on {' and '.join(seen.silent)} is not responding",
-            detail=list(seen.silent.values()),
+            f"Raft on {' and '.join(seen.unresponsive)} is not responding",
+            detail=list(seen.unresponsive.values()),
             hint="kbpg diagnose",
         )
     _await_condition(
@@ -336,15 +336,15 @@ def _require_unpaused(runtime: Runtime) -> None:
     Raises `NotConverged` if no node responds.
     """
     names = runtime.context.db_names
-    odd, silent = find_pause_mismatches(runtime, paused=False)
+    odd, unresponsive = find_pause_mismatches(runtime, paused=False)
     if odd:
         raise Refused(
             "cannot restart nodes while Patroni is paused", hint=f"kbpg resume, then {RESUME_COMMAND}"
         )
-    if len(silent) == len(names):
+    if len(unresponsive) == len(names):
         raise NotConverged(
             "could not determine whether Patroni is paused: no node responded",
-            detail=tuple(silent.values()),
+            detail=tuple(unresponsive.values()),
             hint="kbpg diagnose",
         )
 
@@ -353,7 +353,7 @@ def _await_member_responses(runtime: Runtime) -> RaftPasswordState:
     """Return the members' state once all of them respond, or at the timeout."""
     for _ in Poll(RESPONSE_TIMEOUT, POLL_INTERVAL):
         seen = read_raft_password_state(runtime)
-        if seen.silent.keys() <= runtime.context.scope.lost:
+        if seen.unresponsive.keys() <= runtime.context.scope.lost:
             break
     return seen
 
@@ -465,10 +465,12 @@ def _restart_primary_with_new_password(
         with PauseDeadline(proxies, leader, clients, shutdown_seconds) as deadline:
             _restart_without_releasing_lock(runtime, leader)
         progress.begin(RaftPasswordPhase.AWAIT_PRIMARY)
-        leads, text = _await_primary_and_resume_clients(proxies, clients, [leader, *seen.new], deadline.ends)
+        promoted, text = _await_primary_and_resume_clients(
+            proxies, clients, [leader, *seen.new], deadline.ends
+        )
     for name, problem in clients.problems.items():
         runtime.report(f"{name}: {problem}")
-    if not leads:
+    if not promoted:
         _await_primary(runtime, REJOIN_TIMEOUT, leader)
     return text
 
@@ -478,13 +480,13 @@ def _await_primary_and_resume_clients(
 ) -> tuple[str, str]:
     """Wait for one of `names` to become the primary and resume clients. Return it, or "", and a summary."""
     wake_patroni_while_paused(runtime, names, clients, ends)
-    leads = await_first_promoted(runtime, names, lambda: ends, Event()) or ""
-    late = resume_when_writable(runtime, leads, clients, ends, {}) if leads else clients.each
+    promoted = await_first_promoted(runtime, names, lambda: ends, Event()) or ""
+    late = resume_when_writable(runtime, promoted, clients, ends, {}) if promoted else clients.each
     seconds = time.monotonic() - clients.since
     clients.resume_clients()
     if late:
-        return leads, f"could not write to a primary through {' and '.join(late)} within {seconds:.1f} s"
-    return leads, f"{leads} is the primary; clients waited {seconds:.1f} s"
+        return promoted, f"could not write to a primary through {' and '.join(late)} within {seconds:.1f} s"
+    return promoted, f"{promoted} is the primary; clients waited {seconds:.1f} s"
 
 
 def _read_primary_and_replicas(runtime: Runtime) -> tuple[str, dict[str, StreamingReplica]]:

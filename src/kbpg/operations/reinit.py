@@ -61,7 +61,7 @@ def reinitialize(runtime: Runtime, host: str) -> str:
     else:
         require_safe_to_stop_patroni(runtime, watch, watch.read_state(runtime))
         with patroni_stopped(runtime, host):
-            seen, kept = _make_room_for_clone(runtime, watch, host, keep=False)
+            seen, kept = _free_space_for_clone(runtime, watch, host, keep=False)
         if kept:
             runtime.report(f"{host}: tablespace files of other data are kept in {', '.join(kept)}")
         await_streaming(runtime, host)
@@ -101,7 +101,7 @@ def request_reinitialization(
     return False
 
 
-def _make_room_for_clone(
+def _free_space_for_clone(
     runtime: Runtime, watch: ReplicaInspector, host: str, *, keep: bool
 ) -> tuple[ReplicaState, list[str]]:
     """Check once more that the data may be replaced, then move it aside or remove it. Patroni must be stopped.
@@ -136,7 +136,7 @@ def reinitialize_keeping_old_data(runtime: Runtime, host: str) -> str:
     require_disk_space(runtime, seen, keep=True, then="kbpg diagnose repair")
     require_safe_to_stop_patroni(runtime, watch, seen)
     with patroni_stopped(runtime, host):
-        seen, kept = _make_room_for_clone(runtime, watch, host, keep=True)
+        seen, kept = _free_space_for_clone(runtime, watch, host, keep=True)
     runtime.report(f"{host}: the old data is kept in {', '.join(kept)}")
     await_streaming(runtime, host)
     gone = runtime.context.ssh_command(host, shlex.join(["rm", "-rf", *kept]))
@@ -155,18 +155,18 @@ def patroni_stopped(runtime: Runtime, host: str) -> Iterator[None]:
     """
     there = PATRONI in runtime.refresh_facts({host: (DB_CONTAINERS,)}).require(DB_CONTAINERS, host)
     # A stop that times out may still complete later, and a plain start before that would do nothing
-    again = ["restart", "--time", str(PATRONI_STOP_TIMEOUT)]
+    start_command = ["restart", "--time", str(PATRONI_STOP_TIMEOUT)]
     try:
         if there:
             stop_patroni_container(runtime, host)
-        again = ["start"]
+        start_command = ["start"]
         yield
     except BaseException as error:
         if there:
-            _start_patroni_after_error(error, runtime, host, again)
+            _start_patroni_after_error(error, runtime, host, start_command)
         raise
     if there:
-        _run_docker_on_patroni_container(runtime, host, *again)
+        _run_docker_on_patroni_container(runtime, host, *start_command)
 
 
 def _run_docker_on_patroni_container(runtime: Runtime, host: str, *words: str) -> None:
@@ -235,19 +235,19 @@ def await_streaming(
     context = runtime.context
     node = NodeFact(context.inventory.ports.patroni)
     found = None
-    leads = ""
+    primary = ""
     for _ in poll_while_advancing(runtime, [host], seconds):
         facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
         found = facts.get_or_none(node, host)
-        anew = former is None or (found is not None and found.started not in ("", former))
+        restarted = former is None or (found is not None and found.started not in ("", former))
         for name in context.db_names:
             leader = facts.get_or_none(node, name)
             if not leader or not leader.is_primary:
                 continue
-            leads = name
-            if anew and host in following_replicas(facts, node, name, context.db_names):
+            primary = name
+            if restarted and host in following_replicas(facts, node, name, context.db_names):
                 return
-        runtime.require_connected([leads])
+        runtime.require_connected([primary])
     shown = f"Patroni reports `{found.state}`" if found else "Patroni is not responding"
     if found and former and found.started == former:
         shown += ", and PostgreSQL is still running on the old data"

@@ -51,10 +51,10 @@ def restart_nodes(
     node = NodeFact(runtime.context.inventory.ports.patroni)
     rollout = RestartOrder(runtime.context, pause_options)
     facts = runtime.refresh_facts(dict.fromkeys(runtime.context.db_names, (node, *rollout.facts)))
-    silent = [name for name in needed if facts.get_or_none(node, name) is None]
-    if silent:
+    unresponsive = [name for name in needed if facts.get_or_none(node, name) is None]
+    if unresponsive:
         raise Refused(
-            f"cannot restart: Patroni on {' and '.join(silent)} is not responding", hint="kbpg diagnose"
+            f"cannot restart: Patroni on {' and '.join(unresponsive)} is not responding", hint="kbpg diagnose"
         )
     chosen = [n for n in hosts if not pending or ((s := facts.get_or_none(node, n)) and s.pending_restart)]
     in_place = PrimarySettings(runtime.context).pending_limit_changes(facts).shrinks

@@ -121,10 +121,10 @@ def _pause(runtime: Runtime, plan: Resolution) -> list[str]:
         with suppress(HostError):
             patch_dynamic_config(runtime, name, {"pause": True}, insist=False)
     for _ in runtime.poll(runtime.context.inventory.timers.ttl, each=[plan.primary]):
-        running, silent = patroni_pause.find_pause_mismatches(runtime, paused=True)
+        running, unresponsive = patroni_pause.find_pause_mismatches(runtime, paused=True)
         if not running:
             break
-    if {*running, *silent} == set(runtime.context.db_names):
+    if {*running, *unresponsive} == set(runtime.context.db_names):
         raise NotConverged("could not pause Patroni on any node")
     return running
 

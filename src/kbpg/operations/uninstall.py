@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from kbpg.cluster.replicas import RoomFact
+from kbpg.cluster.replicas import DirectorySpaceFact
 from kbpg.common.errors import HostError, KbpgError, Refused
 from kbpg.common.local import load_host_script
 from kbpg.common.parallel import parallel_map
@@ -143,7 +143,7 @@ def _footprint_facts(context: Context, name: str) -> tuple[Fact[object], ...]:
     db = (
         DataFact(mount),
         cluster_record_fact(context.inventory),
-        RoomFact(mount, mount),
+        DirectorySpaceFact(mount, mount),
         *volume_facts(context),
         KeptDataVolumeFact(mount),
     )
@@ -219,7 +219,7 @@ def _footprint_from_facts(context: Context, facts: Facts, name: str) -> HostFoot
             )
         if name in context.db_names:
             mount = host_paths(context).data_mount
-            size, _ = facts.get_or_none(RoomFact(mount, mount), name) or (None, None)
+            size, _ = facts.get_or_none(DirectorySpaceFact(mount, mount), name) or (None, None)
             data = facts.get(DataFact(mount), name)
             owner = Ownership.from_record(read_text(cluster_record_fact(context.inventory)))
             volume = find_unmounted_volume(context, facts, name)
@@ -409,7 +409,7 @@ class BeforeRemoval:
     stock: Mapping[str, HostFootprint]
     clients: Mapping[str, int]
     leaders: tuple[str, ...]
-    away: tuple[str, ...]
+    unreachable: tuple[str, ...]
     paused: bool = False
 
     @property
@@ -435,9 +435,9 @@ def read_state_before_removal(runtime: Runtime) -> BeforeRemoval:
     nodes = read_nodes(runtime, context.db_names)
     leaders = tuple(name for name, found in nodes.items() if found.is_primary)
     paused = any(found.paused for found in nodes.values())
-    away = tuple(host.name for host in context.inventory.hosts if host.name not in runtime.hosts)
+    unreachable = tuple(host.name for host in context.inventory.hosts if host.name not in runtime.hosts)
     return BeforeRemoval(
-        read_host_footprints(runtime), count_connected_clients(runtime), leaders, away, paused
+        read_host_footprints(runtime), count_connected_clients(runtime), leaders, unreachable, paused
     )
 
 
@@ -462,9 +462,9 @@ def why_not_destroy(
             "refusing to destroy: Patroni is paused, and would not start PostgreSQL from the kept data later",
             hint="run kbpg resume first",
         )
-    if before.away and not removal_options.force:
+    if before.unreachable and not removal_options.force:
         return Refused(
-            f"refusing to destroy: {', '.join(before.away)} is unreachable",
+            f"refusing to destroy: {', '.join(before.unreachable)} is unreachable",
             hint="bring it back, or use --force, which leaves that host unchanged until a later kbpg destroy",
         )
     return None

@@ -64,10 +64,10 @@ def _inspect_script(kind: str, names: tuple[str, ...]) -> str:
     Docker exits with 1 if any of them is missing. Only empty output can mean that the daemon is down, so only then
     does a second call distinguish the two cases.
     """
-    asked = " ".join(shlex.quote(name) for name in names)
+    arguments = " ".join(shlex.quote(name) for name in names)
     return (
         "command -v docker >/dev/null || exit 45; "
-        f"found=$(docker {kind} inspect {asked} 2>/dev/null); "
+        f"found=$(docker {kind} inspect {arguments} 2>/dev/null); "
         'if [ "$found" = "[]" ] || [ -z "$found" ]; then docker version >/dev/null 2>&1 || exit 46; fi; '
         'printf "%s" "$found"'
     )
@@ -79,9 +79,11 @@ def _batch_inspect(questions: Sequence[ContainersFact | ImagesFact | ContainerPr
     The output is used only if every error says that an object does not exist: any other could hide one. Without a
     type, Docker looks for a container, then an image, then other objects, which the facts ignore.
     """
-    asked = " ".join(dict.fromkeys(shlex.quote(name) for question in questions for name in question.names))
+    arguments = " ".join(
+        dict.fromkeys(shlex.quote(name) for question in questions for name in question.names)
+    )
     only_missing = "! printf '%s\\n' \"$errors\" | grep -qvi 'no such object'"
-    inspect = f"errors=$(docker inspect {asked} 2>&1 >&3) || {only_missing}"
+    inspect = f"errors=$(docker inspect {arguments} 2>&1 >&3) || {only_missing}"
     prepare = f"command -v docker >/dev/null && found=$({{ {inspect}; }} 3>&1)"
     shorts: list[str] = []
     just_printed = False

@@ -159,15 +159,15 @@ class Consensus:
     @property
     def connectivity_problems(self) -> list[str]:
         """Return one line for each unresponsive member, and for each partner that a member cannot reach."""
-        silent = [f"{name}: {why}" for name, why in self.seen.items() if isinstance(why, str)]
+        unresponsive = [f"{name}: {why}" for name, why in self.seen.items() if isinstance(why, str)]
         found = self.responding_members.items()
-        silent += [
+        unresponsive += [
             f"{name} cannot use etcd at {error}"
             for name, status in found
             if not status.has_quorum
             for error in status.endpoint_errors
         ]
-        return silent + [
+        return unresponsive + [
             f"{name} cannot reach {partner}"
             for name, status in found
             for partner in status.disconnected_partners

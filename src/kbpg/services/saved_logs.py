@@ -68,7 +68,7 @@ def remove_container_keeping_log(runtime: Runtime, container: str, seconds: int)
 
 def remove_retired_containers(host: Writer) -> None:
     """Remove the renamed containers whose logs have not been saved yet, together with their logs."""
-    asked = ["docker", "ps", "--all", "--quiet", "--filter", f"name={RETIRED_PREFIX}"]
-    if found := host.run(asked, check=False).stdout.split():
+    argv = ["docker", "ps", "--all", "--quiet", "--filter", f"name={RETIRED_PREFIX}"]
+    if found := host.run(argv, check=False).stdout.split():
         # Docker refuses if the background job is already removing one
         host.run(["docker", "rm", "--force", "--volumes", *found], check=False)

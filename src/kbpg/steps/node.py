@@ -197,19 +197,22 @@ def cluster_healthy_probe(context: Context) -> Probe:
         return [name for name in names if name != leader and not (name in streaming and name in receiving)]
 
     def read_state(facts: Facts) -> State:
-        away = replicas_not_streaming(facts)
+        not_streaming = replicas_not_streaming(facts)
         require_stored_configuration(facts)
         if left:
-            return {"primaries": 1, "not streaming": ", ".join(n for n in away if n not in left) or "none"}
-        return {"primaries": 1, "streaming": len(names) - 1 - len(away)}
+            return {
+                "primaries": 1,
+                "not streaming": ", ".join(n for n in not_streaming if n not in left) or "none",
+            }
+        return {"primaries": 1, "streaming": len(names) - 1 - len(not_streaming)}
 
     def describe_excluded_replicas(facts: Facts) -> list[str]:
         try:
-            away = replicas_not_streaming(facts)
+            not_streaming = replicas_not_streaming(facts)
         except NotKnown:
             return []
-        missing = [name for name in away if name in left]
-        streaming = f"{len(names) - 1 - len(away)} of {len(names) - 1} replicas streaming"
+        missing = [name for name in not_streaming if name in left]
+        streaming = f"{len(names) - 1 - len(not_streaming)} of {len(names) - 1} replicas streaming"
         verb = "is" if len(missing) == 1 else "are"
         return [f"{streaming}; {', '.join(missing)} {verb} excluded by --host"] if missing else []
 
@@ -560,7 +563,7 @@ def _wait_for_rest_tls(context: Context, runtime: Runtime) -> None:
     patroni/__main__.py, 4.1.5), so after such a cycle it is reloaded once more.
     """
     one_round = context.inventory.timers.loop_wait + HA_LOOP_MARGIN
-    asked = time.monotonic()
+    requested_at = time.monotonic()
     for _ in Poll(2 * one_round + TLS_MARGIN, 0.2):
         try:
             problem = _describe_stale_tls(
@@ -575,9 +578,9 @@ def _wait_for_rest_tls(context: Context, runtime: Runtime) -> None:
         except OSError as error:
             problem = str(error) or type(error).__name__
         now = time.monotonic()
-        if problem == STALE_CERTIFICATE and now - asked > one_round:
+        if problem == STALE_CERTIFICATE and now - requested_at > one_round:
             runtime.host.run(signal_container_command(PATRONI, "HUP"))
-            asked = now
+            requested_at = now
     raise HostError(runtime.place, f"Patroni's REST API did not apply its new settings: {problem}")
 
 

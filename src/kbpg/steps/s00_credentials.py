@@ -105,9 +105,9 @@ class PkiUnchanged(Requirement):
         """Compare the files, ignoring leaf certificates that this run renews anyway."""
         stored = facts.get(self._fact).files
         read = self._pki.file_contents()
-        authority = (certificate_file_name(CA), key_file_name(CA))
+        ca_files = (certificate_file_name(CA), key_file_name(CA))
         changed = [name for name in read if name in stored and stored[name] != read[name]]
-        if all(name in self._pki.fresh and name not in authority for name in changed):
+        if all(name in self._pki.fresh and name not in ca_files for name in changed):
             return []
         return [
             f"{self._fact.directory} was modified while this command was starting",

@@ -4,7 +4,7 @@ import pytest
 from tests.fakes.agent_host import STANZA
 
 from kbpg.on_host.backup import repository
-from kbpg.on_host.backup.repository import PATIENT, QUICK, Repo, run_pgbackrest
+from kbpg.on_host.backup.repository import LONG_IO_TIMEOUT, SHORT_IO_TIMEOUT, Repo, run_pgbackrest
 from kbpg.on_host.protocol import AgentError
 
 REPO = Repo(2, STANZA)
@@ -21,7 +21,7 @@ def fail_unless_patient(monkeypatch, message):
 
     def run(argv, timeout):
         tried.extend(word for word in argv if word.startswith("--io-timeout"))
-        if QUICK in argv:
+        if SHORT_IO_TIMEOUT in argv:
             raise AgentError(message)
         return b"{}"
 
@@ -35,7 +35,7 @@ def test_a_slow_repository_gets_more_time_from_then_on(disk, monkeypatch, query,
     tried = fail_unless_patient(monkeypatch, message)
     query()
     query()
-    assert tried == [QUICK, PATIENT, PATIENT]
+    assert tried == [SHORT_IO_TIMEOUT, LONG_IO_TIMEOUT, LONG_IO_TIMEOUT]
 
 
 @QUERIES

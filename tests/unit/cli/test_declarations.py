@@ -103,7 +103,7 @@ def open_at(request, monkeypatch):
         messages = []
         monkeypatch.setattr("kbpg.capabilities.sites.restrictions.site_report", lambda context, facts: report)
         with open_session(
-            Options(capabilities=CAPABILITIES), "any name", needs, UserInteraction(tell=messages.append)
+            Options(capabilities=CAPABILITIES), "any name", needs, UserInteraction(warn=messages.append)
         ):
             return "\n".join(messages)
 

@@ -83,7 +83,7 @@ def test_every_command_has_a_section() -> None:
     ("title", "index", "found"),
     [
         ("kbpg diagnose --json", 0, {*diagnosed(Diagnosis((), 0), {}), "repairs"}),
-        ("kbpg diagnose --json", 1, set(RepairAttempt(FINDING, RepairVerdict.MENDED).to_json())),
+        ("kbpg diagnose --json", 1, set(RepairAttempt(FINDING, RepairVerdict.FIXED).to_json())),
         ("kbpg diagnose --json", 2, set(FINDING.to_json())),
         ("kbpg consensus status --json", 0, set(CONSENSUS)),
         ("kbpg consensus status --json", 1, {key for member in CONSENSUS["members"] for key in member}),

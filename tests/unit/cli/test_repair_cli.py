@@ -87,7 +87,7 @@ def test_a_password_in_an_error_is_masked() -> None:
 def test_summary_counts_repairs_by_outcome() -> None:
     attempts = [
         RepairAttempt(FINDING, verdict)
-        for verdict in (RepairVerdict.MENDED, RepairVerdict.MENDED, RepairVerdict.REFUSED)
+        for verdict in (RepairVerdict.FIXED, RepairVerdict.FIXED, RepairVerdict.REFUSED)
     ]
     assert to_plain_text(format_repair_summary(attempts, True)) == "3 repairs: 2 fixed, 1 refused\n"
     assert "use --yes to repair without confirmation" in to_plain_text(

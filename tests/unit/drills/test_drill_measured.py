@@ -69,7 +69,7 @@ def drilled(
         fault_at=10.0,
         seconds=ends[-1],
         attempts={AccessPath.POOLED: attempts},
-        looks=list(looks),
+        node_samples=list(looks),
         tally=compare_attempts_with_rows(attempts, rows) if counted else None,
         whole=whole,
     )

@@ -52,7 +52,7 @@ def test_replication_problem_is_described(nodes: Any, missing: str, monkeypatch:
     links: Any = Links(*nodes)
     with Observer(context(), links, lambda: 0.0) as watching:
         for _ in Poll(10, 0.001):
-            if {look.host for look in watching.looks} == {"db-1", "db-2", "db-3"}:
+            if {look.host for look in watching.node_samples} == {"db-1", "db-2", "db-3"}:
                 break
         lacking = watching.replication_problem()
     assert missing in lacking

@@ -53,7 +53,7 @@ def cluster(monkeypatch, tmp_path, clock):
         monkeypatch.setattr(run, name, Mock())
     for name, value in {
         "run.Workload": lambda _, __, clock: Mock(clock=clock),
-        "run.Observer": lambda *_: nullcontext(Mock(looks=[])),
+        "run.Observer": lambda *_: nullcontext(Mock(node_samples=[])),
         "observer.find_primary": lambda _: "db-1",
         "host_faults.power_off_hosts": lambda _, __, name: fake.faults.add(name),
         "host_faults.power_on_hosts": lambda _, __, name: fake.faults.discard(name),

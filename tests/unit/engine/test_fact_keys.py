@@ -62,7 +62,7 @@ LEFT_OUT = {
     "ExternalEtcdFact": {"settings", "password", "certificates", "settling"},
     "PatroniLoginFact": {"port", "password"},
     "RaftFact": {"password", "former", "settling"},
-    "RoomFact": {"mount"},
+    "DirectorySpaceFact": {"mount"},
     "RowsFact": {"sql", "pooled", "live", "only_if"},
     "WriteObstaclesFact": {"login"},
     "TrialFact": {"major"},

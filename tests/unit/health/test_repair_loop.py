@@ -65,7 +65,7 @@ def names(*findings: Finding) -> list[Finding]:
 
 def test_findings_are_repaired_in_the_order_of_the_diagnosis() -> None:
     scenario = Scenario(names(finding("a"), finding("b", "db-3")))
-    assert scenario.run() == [("a", RepairVerdict.MENDED), ("b", RepairVerdict.MENDED)]
+    assert scenario.run() == [("a", RepairVerdict.FIXED), ("b", RepairVerdict.FIXED)]
     assert scenario.done == ["a", "b"]
 
 
@@ -77,7 +77,7 @@ def test_finding_without_a_repair_is_left_alone() -> None:
 
 def test_ineffective_repair_is_reported_and_not_retried(clock) -> None:
     scenario = Scenario(names(finding("a"), finding("b", "db-3")), stubborn={"a"})
-    assert scenario.run() == [("a", RepairVerdict.USELESS), ("b", RepairVerdict.MENDED)]
+    assert scenario.run() == [("a", RepairVerdict.USELESS), ("b", RepairVerdict.FIXED)]
     assert scenario.done == ["a", "b"]
     assert clock.now > FINDING_CLEAR_TIMEOUT
 
@@ -89,18 +89,18 @@ def test_a_slow_diagnosis_does_not_judge_a_repair_by_its_first_second(clock):
             clock.now += FINDING_CLEAR_TIMEOUT + 1
             return Diagnosis((finding("a"),), 1) if self.looks == 2 else current
 
-    assert Slow([finding("a")]).run() == [("a", RepairVerdict.MENDED)]
+    assert Slow([finding("a")]).run() == [("a", RepairVerdict.FIXED)]
 
 
 def test_same_repair_runs_only_once_per_host() -> None:
     """A second finding with the same repair shows that the repair does not help."""
     scenario = Scenario(names(finding("a")), comes={"a": [finding("b"), finding("c", step="01")]})
-    assert scenario.run() == [("a", RepairVerdict.MENDED), ("c", RepairVerdict.MENDED)]
+    assert scenario.run() == [("a", RepairVerdict.FIXED), ("c", RepairVerdict.FIXED)]
 
 
 def test_finding_that_appears_after_a_repair_is_repaired_too() -> None:
     scenario = Scenario(names(finding("a")), comes={"a": [finding("b", "db-3")]})
-    assert scenario.run() == [("a", RepairVerdict.MENDED), ("b", RepairVerdict.MENDED)]
+    assert scenario.run() == [("a", RepairVerdict.FIXED), ("b", RepairVerdict.FIXED)]
 
 
 def test_a_refusal_and_a_failure_do_not_stop_the_others() -> None:
@@ -109,7 +109,7 @@ def test_a_refusal_and_a_failure_do_not_stop_the_others() -> None:
     assert scenario.run() == [
         ("a", RepairVerdict.REFUSED),
         ("b", RepairVerdict.FAILED),
-        ("c", RepairVerdict.MENDED),
+        ("c", RepairVerdict.FIXED),
     ]
     assert [attempt.error for attempt in scenario.attempts[:2]] == list(errors.values())
 
@@ -129,14 +129,14 @@ def test_finding_that_clears_despite_an_error_counts_as_repaired() -> None:
         raise HostError("db-2", "the connection was lost")
 
     scenario.act = act  # type: ignore[method-assign]
-    assert scenario.run() == [("a", RepairVerdict.MENDED)]
+    assert scenario.run() == [("a", RepairVerdict.FIXED)]
 
 
 @pytest.mark.parametrize(
     ("of", "lost", "verdict"),
     [
         ("db-2", "db-2", RepairVerdict.FAILED),
-        ("db-2", "db-3", RepairVerdict.MENDED),
+        ("db-2", "db-3", RepairVerdict.FIXED),
         (CLUSTER, "db-2", RepairVerdict.FAILED),
     ],
 )
@@ -157,7 +157,7 @@ def test_finding_hidden_by_the_loss_of_its_host_does_not_count_as_repaired(
 
 def test_successful_repair_counts_even_if_a_host_is_unreachable() -> None:
     away = finding("host-unreachable", can=False)
-    assert Scenario(names(finding("a"), away)).run() == [("a", RepairVerdict.MENDED)]
+    assert Scenario(names(finding("a"), away)).run() == [("a", RepairVerdict.FIXED)]
 
 
 def test_healthy_cluster_is_diagnosed_once() -> None:
@@ -181,4 +181,4 @@ def test_finding_downgraded_to_a_notice_counts_as_repaired() -> None:
     scenario = Scenario(
         names(finding("a")), comes={"a": [replace(finding("a", can=False), severity=Severity.NOTICE)]}
     )
-    assert scenario.run() == [("a", RepairVerdict.MENDED)]
+    assert scenario.run() == [("a", RepairVerdict.FIXED)]

@@ -22,7 +22,7 @@ from psycopg import pq
 from tests.fakes import hostile, small_cluster
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.cluster.replicas import RoomFact
+from kbpg.cluster.replicas import DirectorySpaceFact
 from kbpg.common.secret import Secret
 from kbpg.credentials import file
 from kbpg.engine import lock
@@ -155,7 +155,7 @@ def facts(path: str) -> list[ShellFact[Any]]:
         DiskFact(path),
         DiskSizeFact(path),
         UsageFact((path,)),
-        RoomFact(path, path),
+        DirectorySpaceFact(path, path),
     ]
 
 

@@ -81,7 +81,7 @@ def test_pending_restarts_and_unresponsive_nodes_are_shown() -> None:
     found = seen(scenario)
     assert not found.matches_inventory
     assert found.pending == {"db-1": ["shared_buffers"], "db-2": []}
-    assert found.silent == {"db-3": "connection refused"}
+    assert found.unresponsive == {"db-3": "connection refused"}
     text = to_plain_text(format_settings_comparison(found))
     assert "db-1: pending restart: shared_buffers\n" in text
     assert "db-3: connection refused\n" in text

@@ -12,7 +12,7 @@ import pytest
 from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.small_cluster import DATABASES, context
 
-from kbpg.cluster.replicas import RoomFact
+from kbpg.cluster.replicas import DirectorySpaceFact
 from kbpg.common.errors import CommandTimeout, HostError, LockLost, Refused
 from kbpg.common.local import bundled_file_path, load_host_script
 from kbpg.engine.facts import Facts, FactStore, ShellFact
@@ -204,7 +204,10 @@ def test_every_move_keeps_its_old_data_until_the_cluster_is_destroyed(node):
             "pg_wal is a mount point",
         ),
         (lambda node: (node.data / "pgdata").rmdir(), "has no data"),
-        (lambda node: node.answers.update({RoomFact("", str(node.data)).key: (1 << 60, 0)}), "are needed"),
+        (
+            lambda node: node.answers.update({DirectorySpaceFact("", str(node.data)).key: (1 << 60, 0)}),
+            "are needed",
+        ),
         (
             lambda node: node.answers.update({DiskFact(f"{node.root}/one").key: Disk("", kind="tmpfs")}),
             "in memory",

@@ -369,7 +369,7 @@ def refused(scenario: Scenario, found: BeforeRemoval, **wanted: bool) -> str:
 def test_clients_unreachable_hosts_and_pause_refuse_unless_forced(scenario: Scenario) -> None:
     clients = before(clients={"through PgBouncer": 3})
     assert refused(scenario, clients) == "refusing to destroy: clients are connected"
-    away = before(away=("db-3",))
+    away = before(unreachable=("db-3",))
     assert refused(scenario, away, with_data=True) == "refusing to destroy: db-3 is unreachable"
     paused = before(paused=True)
     assert refused(scenario, paused).startswith("refusing to destroy: Patroni is paused")

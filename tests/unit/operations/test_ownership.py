@@ -11,7 +11,7 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context
 
 from kbpg.cli.operating.destroy import format_removal_plan
-from kbpg.cluster.replicas import RoomFact
+from kbpg.cluster.replicas import DirectorySpaceFact
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.transport.host import Output
 from kbpg.on_host.log_shipping.settings import CONTAINERS_DIR
@@ -145,13 +145,13 @@ def removal_plan(data: str, usage: Output, fstab: str = "") -> list[str]:
             ImagesFact: lambda host, question: Output(0, "[]"),
             FileFact: lambda host, question: Output(44, ""),
             DataFact: lambda host, question: Output(0, data),
-            RoomFact: lambda host, question: usage,
+            DirectorySpaceFact: lambda host, question: usage,
             MissingVolumesFact: lambda host, question: mounts(f"{DATA.path}/pg_wal"),
             KeptDataVolumeFact: lambda host, question: mounts("/mnt/former/kbpg-data-1"),
         },
     )
     runtime = make_cluster_runtime(CONTEXT, {"db-1": node}, FakeHost("c"))
-    before = BeforeRemoval(read_host_footprints(runtime), clients={}, leaders=(), away=())
+    before = BeforeRemoval(read_host_footprints(runtime), clients={}, leaders=(), unreachable=())
     _, *lines = format_removal_plan(Mock(context=CONTEXT), before, RemovalOptions(with_data=True))
     return [line.text for line in lines]
 

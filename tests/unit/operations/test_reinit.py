@@ -92,7 +92,7 @@ class Cluster:
             watch.node.key: node if up else NotKnown("no answer"),
             watch.member.key: raft,
             watch._self.key: ((name != self.leader, "7"),) if up else NotKnown("no answer"),
-            watch._room.key: (GB, self.free),
+            watch._space.key: (GB, self.free),
             watch._data.key: self.data,
             data_volumes_fact(CONTEXT).key: self.missing_volumes,
             MissingLinkTargetFact(PATHS.data_mount).key: self.missing_target,

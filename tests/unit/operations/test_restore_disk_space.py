@@ -14,7 +14,7 @@ from kbpg.capabilities.backup.operations.restore_placement import (
     has_placeholder,
     hosts_with_placeholder,
 )
-from kbpg.cluster.replicas import RoomFact
+from kbpg.cluster.replicas import DirectorySpaceFact
 from kbpg.common.errors import HostError, Refused
 from kbpg.engine.facts import NotKnown
 from kbpg.services.data_directory import DataFact, DataState
@@ -76,7 +76,7 @@ def unmeasured(monkeypatch):
     replicas = [SimpleNamespace(name=name, state="streaming") for name in ("db-2", "db-3")]
     monkeypatch.setattr(restore_placement, "list_switchover_candidates", lambda *_: replicas)
     paths = host_paths(context())
-    key = RoomFact(paths.data_mount, paths.pgdata).key
+    key = DirectorySpaceFact(paths.data_mount, paths.pgdata).key
     volumes = data_volumes_fact(context()).key
 
     def make_runtime(*failing):

@@ -228,7 +228,7 @@ def test_read_only_command_uses_both_passwords_and_warns(tmp_path: Path) -> None
         new = rotation.start_rotation(old, ["POSTGRES_APP_PASS"])
         said: list[str] = []
         with open_session(
-            options, "status", READ_REACHABLE_HOSTS, UserInteraction(tell=said.append)
+            options, "status", READ_REACHABLE_HOSTS, UserInteraction(warn=said.append)
         ) as session:
             login = session.context.application_login(6432)
             for each, password in ((new, login.password), (old, login.former)):

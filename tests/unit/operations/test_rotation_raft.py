@@ -274,7 +274,7 @@ def lost(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> Runtime:
 
 def test_member_on_a_lost_host_is_unresponsive(lost: Runtime) -> None:
     seen = raft_password.read_raft_password_state(lost)
-    assert (set(seen.new), seen.silent) == ({"db-1", "db-3"}, {"db-2": "the SSH connection was lost"})
+    assert (set(seen.new), seen.unresponsive) == ({"db-1", "db-3"}, {"db-2": "the SSH connection was lost"})
 
 
 def test_lost_host_does_not_stop_the_verification_of_the_others(lost: Runtime, scenario: Scenario) -> None:

@@ -70,7 +70,7 @@ class Cluster:
             watch.node.key: node if up else NotKnown("refused"),
             watch.member.key: self._raft(name) if up else NotKnown("refused"),
             watch._self.key: ((name != leader, "7"),) if up else NotKnown("refused"),
-            watch._room.key: (1 << 30, 1 << 33),
+            watch._space.key: (1 << 30, 1 << 33),
             watch._data.key: DataState(PATHS.pgdata, True, "16", "7"),
             watch._record.key: None,
             DB_CONTAINERS.key: dict(self.hosts[name].containers),

@@ -14,7 +14,7 @@ from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context
 
 from kbpg.cluster.assessment.queries import PostgresFact, PostgresStatus, ReplicationConnection
 from kbpg.cluster.client_pause import PauseOptions
-from kbpg.cluster.restart import MendingFact
+from kbpg.cluster.restart import RewindRunningFact
 from kbpg.cluster.subtransactions import overflowed_fact
 from kbpg.cluster.switchover import SwitchoverResult
 from kbpg.common.errors import ConnectionLost, HostError, NotConverged
@@ -38,7 +38,7 @@ CONTEXT = context()
 NODE = NodeFact(8008)
 MEMBER_DISK = consensus_store(CONTEXT).disk_fact()
 POSTGRES = PostgresFact(CONTEXT.superuser_login())
-MENDING = MendingFact()
+REWIND_RUNNING = RewindRunningFact()
 RAFT = RaftFact(7000, CREDENTIALS.raft_password)
 MEMBERS = {f"db-{number}": f"192.0.2.{number}:7000" for number in (1, 2, 3)}
 
@@ -137,7 +137,7 @@ class Watched:
     looks: Iterator[Cluster]
     switched: list[str] = field(default_factory=list)
     looked: int = 0
-    mending: Iterator[bool] = field(default_factory=lambda: iter(()))
+    rewinding: Iterator[bool] = field(default_factory=lambda: iter(()))
     streams: bool = False
     overflowed: Sequence[Backend] | NotKnown = ()
 
@@ -147,7 +147,7 @@ class Watched:
 
     def look(self, wanted: Mapping[str, Sequence[Fact[object]]]) -> None:
         self.looked += 1
-        if MENDING.key in {fact.key for facts in wanted.values() for fact in facts}:
+        if REWIND_RUNNING.key in {fact.key for facts in wanted.values() for fact in facts}:
             self.mended(*wanted)
             return
         assert set(wanted) == set(DATABASES)
@@ -159,7 +159,7 @@ class Watched:
     def mended(self, host: str) -> None:
         """Set whether Patroni is rewinding or cloning the replica that is to be restarted."""
         node = NodeStatus("running", "replica", 1, "4.1.5", "7", False, False, self.streams, ())
-        self.knowledge.put(host, {NODE.key: node, MENDING.key: next(self.mending, False)})
+        self.knowledge.put(host, {NODE.key: node, REWIND_RUNNING.key: next(self.rewinding, False)})
 
     def runtime(self, place: str) -> Runtime:
         facts = Facts(self.knowledge, place)
@@ -334,16 +334,16 @@ def test_restart_waits_for_pg_rewind(
 ) -> None:
     """An interrupted pg_rewind leaves a data directory from which PostgreSQL cannot start."""
     monkeypatch.setattr("kbpg.cluster.restart.REWIND_IDLE_SECONDS", 0.0)
-    watched = Watched(iter([SICK]), mending=iter([True, True, False]))
+    watched = Watched(iter([SICK]), rewinding=iter([True, True, False]))
     OneNodeAtATime(CONTEXT).before_change(watched.runtime("db-2"), Impact.RESTART)
     assert watched.looked == 4
-    watched = Watched(iter([SICK]), mending=itertools.repeat(True))
+    watched = Watched(iter([SICK]), rewinding=itertools.repeat(True))
     with pytest.raises(NotConverged, match="cannot restart db-2: Patroni is still running pg_rewind"):
         OneNodeAtATime(CONTEXT).before_change(watched.runtime("db-2"), Impact.RESTART)
 
 
 def test_wait_for_pg_rewind_ends_once_the_replica_streams(switched: list[str]) -> None:
-    watched = Watched(iter([SICK]), mending=iter([True]), streams=True)
+    watched = Watched(iter([SICK]), rewinding=iter([True]), streams=True)
     OneNodeAtATime(CONTEXT).before_change(watched.runtime("db-2"), Impact.RESTART)
     assert watched.looked == 2
 
@@ -351,13 +351,13 @@ def test_wait_for_pg_rewind_ends_once_the_replica_streams(switched: list[str]) -
 @pytest.mark.external
 def test_rewind_check_finds_pg_rewind_but_not_itself() -> None:
     with subprocess.Popen(["sh", "-c", "read -r line", "pg_rewind"], stdin=subprocess.PIPE) as program:
-        with subprocess.Popen(["sh", "-c", MENDING.script], stdout=subprocess.PIPE, text=True) as look:
+        with subprocess.Popen(["sh", "-c", REWIND_RUNNING.script], stdout=subprocess.PIPE, text=True) as look:
             seen, _ = look.communicate()
         program.communicate(b"\n")
     assert f"/proc/{program.pid}/" in seen
     assert f"/proc/{look.pid}/" not in seen
-    assert MENDING.parse(Output(0, seen))
-    assert not MENDING.parse(Output(0, ""))
+    assert REWIND_RUNNING.parse(Output(0, seen))
+    assert not REWIND_RUNNING.parse(Output(0, ""))
 
 
 def test_restart_waits_for_a_synchronous_standby(switched: list[str]) -> None:

@@ -406,7 +406,7 @@ def test_missing_key_usage_is_reported_only_by_renewing_commands(tmp_path: Path)
         told: dict[bool, list[str]] = {True: [], False: []}
         for renewing, texts in told.items():
             needs = (PLAN_NEEDS if renewing else READ_ALL_HOSTS).also_despite(Situation.UNREACHABLE_HOST)
-            with open_session(options, "plan", needs, UserInteraction(tell=texts.append)):
+            with open_session(options, "plan", needs, UserInteraction(warn=texts.append)):
                 pass
     assert [text.partition(": ")[0] for text in told[True]] == [str(own / "ca.crt")]
     assert "it has no key usage" in told[True][0]

@@ -55,7 +55,7 @@ class Cluster:
     said: list[str] = field(default_factory=list)
 
     def open(self, needs: Needs) -> None:
-        with open_session(self.options, "test", needs, UserInteraction(tell=self.said.append)):
+        with open_session(self.options, "test", needs, UserInteraction(warn=self.said.append)):
             self.order.append("open")
 
 

@@ -50,7 +50,7 @@ class MaintenanceStatus:
     def to_json(self) -> dict[str, Any]:
         last_run = self.state.last_run
         return {
-            "window": {name: moment.isoformat() for name, moment in asdict(self.window).items()},
+            "window": {name: time.isoformat() for name, time in asdict(self.window).items()},
             "open": self.is_open,
             "missed": self.was_missed,
             "last_run": last_run.model_dump(mode="json") if last_run else None,

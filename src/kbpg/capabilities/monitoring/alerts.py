@@ -364,7 +364,7 @@ def alert_rules(inventory: Inventory) -> Iterator[AlertRule]:
             *_maintenance_alerts(inventory),
             _finding_alert(inventory),
         ],
-        key=lambda alarm: alarm.severity != CRITICAL,
+        key=lambda alert: alert.severity != CRITICAL,
     )
     exceptions = DELAYED_REPLICA_EXCEPTIONS if inventory.topology.delayed else {}
     for each in rules:

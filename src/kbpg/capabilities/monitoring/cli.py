@@ -328,10 +328,10 @@ def write_monitoring_config(options: Options, directory: Path) -> None:
     """Write the files and print the next steps. Raises `UsageError`, or `Refused` if overwriting is declined."""
     context, _ = read_context(options, credentials_exist=True)
     require_monitoring_config(context.inventory)
-    authority = certificate_file_name(CA)
-    if authority in context.pki.fresh:  # just generated in memory, so no host has a certificate from this CA
+    ca_file = certificate_file_name(CA)
+    if ca_file in context.pki.fresh:  # just generated in memory, so no host has a certificate from this CA
         raise CredentialsError(
-            f"{context.inventory.pki_path / authority}: no such file",
+            f"{context.inventory.pki_path / ca_file}: no such file",
             hint=f"build the cluster first: {format_kbpg_command(context.inventory.path, 'apply-all')}",
         )
     files = {

@@ -5,7 +5,7 @@ from dataclasses import replace
 from kbpg.capabilities.sites.cluster import TIMEOUT, SiteCluster
 from kbpg.capabilities.sites.state import site_fact
 from kbpg.cluster.clone_size import require_disk_space
-from kbpg.cluster.replicas import ReplicaState, RoomFact
+from kbpg.cluster.replicas import DirectorySpaceFact, ReplicaState
 from kbpg.common.errors import NotConverged, Refused
 from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.engine.model import Runtime
@@ -122,7 +122,7 @@ def _require_ready(own: SiteCluster) -> None:
 def _require_disk_space(own: SiteCluster, source: SiteCluster, primary: str) -> None:
     def used_and_free(runtime: Runtime, host: str) -> tuple[int, int]:
         paths = host_paths(runtime.context)
-        fact = RoomFact(paths.data_mount, paths.pgdata)
+        fact = DirectorySpaceFact(paths.data_mount, paths.pgdata)
         return runtime.refresh_facts({host: (fact,)}).get(fact, host)
 
     size, _ = used_and_free(source.runtime, primary)

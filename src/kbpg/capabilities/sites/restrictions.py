@@ -23,7 +23,7 @@ def check_command(opening: OpeningSession, needs: Needs) -> None:
         return  # without waiting for nodes that may hang
     context = opening.context
     queries = {host: [site_fact(context)] for host in context.db_names if host in opening.hosts}
-    state = site_report(context, query_hosts(opening.hosts, queries, patient=False))
+    state = site_report(context, query_hosts(opening.hosts, queries, retry_all=False))
     if not (state and state.paired):
         _check_new_pair(opening, needs)
     elif state.fenced:

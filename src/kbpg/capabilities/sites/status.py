@@ -22,7 +22,7 @@ LAGGING = ProblemKind(("site-lag",))
 def read_role(runtime: Runtime) -> SiteRole | None:
     context = runtime.context
     queries = {name: [site_fact(context)] for name in context.db_names if name in runtime.hosts}
-    report = site_report(context, query_hosts(runtime.hosts, queries, patient=False))
+    report = site_report(context, query_hosts(runtime.hosts, queries, retry_all=False))
     return report.role if report else None
 
 

@@ -435,7 +435,7 @@ def format_settings_comparison(found: ConfigComparison, kbpg: str = "kbpg") -> l
     for host, names in found.pending.items():
         if names:
             lines.append(Line(f"{host}: pending restart: {', '.join(names)}", Style.WARNING))
-    lines += [Line(f"{host}: {why}", Style.WARNING) for host, why in found.silent.items()]
+    lines += [Line(f"{host}: {why}", Style.WARNING) for host, why in found.unresponsive.items()]
     if found.unknown:
         lines.append(Line(f"could not compute the inventory's settings: {found.unknown}", Style.WARNING))
     differ = [row for row in found.rows if row.differs]

@@ -245,9 +245,9 @@ def _read_credentials_from_hosts(console: Console, options: Options, context: Co
     ) as session:
         runtime = make_cluster_runtime(context, session.hosts, session.controller)
         seen = credential_recovery.read_secrets_from_hosts(runtime)
-        away = format_skipped_hosts(session.unreachable)
+        skipped = format_skipped_hosts(session.unreachable)
     console.stop_spinner()
-    console.log(away)
+    console.log(skipped)
     return seen
 
 

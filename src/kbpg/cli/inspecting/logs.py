@@ -82,7 +82,7 @@ def create_readers(
     *,
     stack: ExitStack,
     deadline: ConnectDeadline,
-    is_patient: bool = False,
+    waits_forever: bool = False,
 ) -> list[LogReader]:
     directory = host_paths(session.context).saved_logs_dir
     connections = {name: _connections(options, session, name, stack, deadline) for name in session.hosts}
@@ -90,7 +90,7 @@ def create_readers(
     for source in sources:
         if source.host in connections:
             start = partial(Transfer, next(connections[source.host]), source.container, directory)
-            readers.append(LogReader(source, start, entry_filter, warn, is_patient=is_patient))
+            readers.append(LogReader(source, start, entry_filter, warn, waits_forever=waits_forever))
     return readers
 
 
@@ -100,8 +100,8 @@ def _open_readers(
 ) -> Iterator[list[LogReader]]:
     """Yield a reader for each source on a reachable host. A slow host is waited for only if it is the only one."""
     names = {source.host for source in sources}
-    is_patient = len(names) == 1
-    deadline = FULL_DEADLINE if is_patient else SHORT_DEADLINE
+    waits_forever = len(names) == 1
+    deadline = FULL_DEADLINE if waits_forever else SHORT_DEADLINE
     warn = warning_printer(console)
     with (
         open_session_with_spinner(
@@ -121,7 +121,7 @@ def _open_readers(
             warn,
             stack=stack,
             deadline=deadline,
-            is_patient=is_patient,
+            waits_forever=waits_forever,
         )
 
 

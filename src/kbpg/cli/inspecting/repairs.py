@@ -39,8 +39,8 @@ ACTIONS_WITHOUT_CONFIGURATION = frozenset(
 """The repairs that are safe at a fenced site, and while the hosts have different passwords or consensus stores."""
 
 
-_VERDICT_STYLES = {RepairVerdict.MENDED: Style.GOOD, RepairVerdict.DECLINED: Style.QUIET}
-_VERDICT_LABELS = {RepairVerdict.MENDED: "fixed", RepairVerdict.DECLINED: "skipped"}
+_VERDICT_STYLES = {RepairVerdict.FIXED: Style.GOOD, RepairVerdict.DECLINED: Style.QUIET}
+_VERDICT_LABELS = {RepairVerdict.FIXED: "fixed", RepairVerdict.DECLINED: "skipped"}
 """Text for the verdicts whose JSON value is not shown as it is."""
 
 
@@ -79,7 +79,7 @@ def format_repair_attempt(attempt: RepairAttempt) -> list[Line]:
     lines = [Line(f"  {verdict}{detail} ({attempt.seconds:.0f} s)", style)]
     if attempt.verdict is RepairVerdict.DECLINED:
         return [Line(f"  {verdict}", style)]
-    if attempt.error and attempt.verdict is not RepairVerdict.MENDED:
+    if attempt.error and attempt.verdict is not RepairVerdict.FIXED:
         lines += [Line(f"    {text}") for text in attempt.error.lines()]
     return lines
 

@@ -201,8 +201,8 @@ def _reconnecting_hosts(
     session: Session, options: Options, deadline: ConnectDeadline = STATUS_CONNECT_DEADLINE
 ) -> ReconnectingHosts:
     """Return connections that reconnect automatically, without prompting about host keys."""
-    again = partial(connect_one, session.context.inventory, options, session.journal, deadline=deadline)
-    return ReconnectingHosts(again, session.hosts, session.unreachable)
+    reconnect = partial(connect_one, session.context.inventory, options, session.journal, deadline=deadline)
+    return ReconnectingHosts(reconnect, session.hosts, session.unreachable)
 
 
 def _render_page(

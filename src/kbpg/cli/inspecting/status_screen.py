@@ -230,8 +230,8 @@ def labelled_summary_lines(status: ClusterStatus) -> Iterable[tuple[str, str]]:
     if status.endpoints:
         yield "endpoints", _describe_endpoints(status.endpoints)
         if found := state.virtual_ip:
-            nobody = "no responding proxy" if found.unchecked else "no proxy"
-            yield "address", f"{found.address} is on {', '.join(found.holders) or nobody}"
+            no_proxy = "no responding proxy" if found.unchecked else "no proxy"
+            yield "address", f"{found.address} is on {', '.join(found.holders) or no_proxy}"
         yield from (("reads", text) for text in _describe_read_routing(state.proxies, status.endpoints))
     if status.predicted:
         yield "predicted", _describe_predicted_rto(status.predicted)
@@ -300,9 +300,9 @@ def _describe_predicted_rto(found: Sequence[DowntimePrediction]) -> str:
     return f"RTO {', '.join(usual)} (up to {', '.join(worst)} s)"
 
 
-def _format_problems(problems: Sequence[Problem], room: int) -> list[Line]:
-    """Return as many problems as fit in `room` lines, but at least one."""
-    count = len(problems) if len(problems) <= room - 1 else max(1, room - 2)
+def _format_problems(problems: Sequence[Problem], max_lines: int) -> list[Line]:
+    """Return as many problems as fit in `max_lines` lines, but at least one."""
+    count = len(problems) if len(problems) <= max_lines - 1 else max(1, max_lines - 2)
     shown = [Line(truncate(str(problem)), Style.WARNING) for problem in problems[:count]]
     if count < len(problems):
         shown.append(Line(f"and {len(problems) - count} more", Style.WARNING))

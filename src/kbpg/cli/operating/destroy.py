@@ -193,7 +193,8 @@ def format_removal_plan(
         for host, missing in before.missing_data.items()
     ]
     lines += [
-        Line(f"  {host}: unreachable, nothing will be removed there", Style.WARNING) for host in before.away
+        Line(f"  {host}: unreachable, nothing will be removed there", Style.WARNING)
+        for host in before.unreachable
     ]
     lines += [Line(f"  {count} clients {way}", Style.WARNING) for way, count in before.clients.items()]
     return lines

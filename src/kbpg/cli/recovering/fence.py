@@ -63,7 +63,7 @@ def _plan(options: Options, console: Console, names: list[str], *, accept_loss: 
     ) as session:
         queries = dict.fromkeys(names, effective_context_facts(session.context))
         session.context = effective_context(
-            session.context, query_hosts(session.hosts, queries, patient=False)
+            session.context, query_hosts(session.hosts, queries, retry_all=False)
         )
         return fence.plan_fencing(runtime_for_session(session, console), names if accept_loss else ())
 

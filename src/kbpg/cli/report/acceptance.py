@@ -122,8 +122,8 @@ def build_report(
             asdict(gap) for gap in find_production_gaps(subject.context, subject.snapshot.facts)
         ],
     }
-    told: Document = mask_json_strings(document, Redactor.from_context(subject.context).mask)
-    return told
+    masked: Document = mask_json_strings(document, Redactor.from_context(subject.context).mask)
+    return masked
 
 
 def _build_recovery_section(subject: AcceptanceSubject, drills: Mapping[str, DrillMeasurement]) -> Document:

@@ -134,8 +134,8 @@ def _describe_row_count(drills: Sequence[Document], key: str, none: str, some: s
     if count is None:
         return f"{key} rows not counted"
     text = some.format(number(count), "row" if count == 1 else "rows") if count else none
-    away = values.count(None)
-    return f"{text} (not counted in {away})" if away else text
+    missing = values.count(None)
+    return f"{text} (not counted in {missing})" if missing else text
 
 
 def sum_ignoring_none(values: Iterable[int | None]) -> int | None:

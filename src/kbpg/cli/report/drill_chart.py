@@ -168,7 +168,7 @@ def without_none[T](values: Iterable[T | None]) -> list[T]:
 def longest_gap(fine: Sequence[TimeBin], since: float) -> Span | None:
     """Return the longest span after `since` with no acknowledged operation, or None if there is none."""
     later = (each for each in fine if each.end > since)
-    runs = (list(run) for silent, run in groupby(later, lambda each: each.acknowledged == 0) if silent)
+    runs = (list(run) for is_idle, run in groupby(later, lambda each: each.acknowledged == 0) if is_idle)
     return max(((run[0].begin, run[-1].end) for run in runs), key=lambda gap: gap[1] - gap[0], default=None)
 
 

@@ -90,8 +90,8 @@ def build_wide_diagram(topology: dict[str, Any]) -> TopologyDiagram:
         )
         for card in ups
     ]
-    leads = [card for card in downs if card.role == "leader"]
-    for leader in leads:
+    leaders = [card for card in downs if card.role == "leader"]
+    for leader in leaders:
         lines += [
             ConnectionLine(
                 _curve_svg_path(_card_centre_x(card), proxy_y + CARD_HEIGHT, _card_centre_x(leader), node_y),
@@ -104,7 +104,7 @@ def build_wide_diagram(topology: dict[str, Any]) -> TopologyDiagram:
         ]
     return TopologyDiagram(
         width,
-        node_y + CARD_HEIGHT + (REPLICATION_ARC_HEIGHT if leads and len(downs) > 1 else 0) + MARGIN,
+        node_y + CARD_HEIGHT + (REPLICATION_ARC_HEIGHT if leaders and len(downs) > 1 else 0) + MARGIN,
         _entry_box_label(topology),
         middle - CARD_WIDTH / 2,
         MARGIN,
@@ -112,7 +112,7 @@ def build_wide_diagram(topology: dict[str, Any]) -> TopologyDiagram:
         (*ups, *downs),
         tuple(lines),
         describe_topology(topology),
-        "" if leads else NO_PRIMARY_TEXT,
+        "" if leaders else NO_PRIMARY_TEXT,
         middle,
         node_y - ROW_GAP / 2 + 5,
     )

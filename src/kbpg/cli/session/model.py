@@ -53,11 +53,11 @@ class UserInteraction:
     """Callbacks for interacting with the user.
 
     `ask` confirms an unknown host key; without it, the key is rejected unless the options allow it. A `Prompter` also
-    prompts for the sudo password. `tell` receives warnings for the user, and `watcher` every command.
+    prompts for the sudo password. `warn` receives warnings for the user, and `watcher` every command.
     """
 
     ask: YesNoPrompt | None = None
-    tell: Callable[[str], None] = lambda text: None
+    warn: Callable[[str], None] = lambda text: None
     watcher: CommandWatcher | None = None
 
 

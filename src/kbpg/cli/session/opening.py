@@ -83,7 +83,7 @@ def open_session(
     Raises `InputError` before any connection is opened, and afterwards `KbpgError` with every host's problem.
     """
     checks.check_declared(options, needs)
-    files = _read_local_files(options, needs, talk.tell)
+    files = _read_local_files(options, needs, talk.warn)
     context = files.context
     if files.credentials is not None:
         ignore_credentials(context.inventory)
@@ -91,7 +91,7 @@ def open_session(
     with ExitStack() as stack:
         journal = stack.enter_context(open_journal(options, doing, redactor, talk.watcher))
         controller = LocalHost(journal)
-        opening = OpeningSession(context, options, journal, talk.tell, command=doing)
+        opening = OpeningSession(context, options, journal, talk.warn, command=doing)
         if needs.takes_lock:
             for work in files.unfinished:
                 work.before_connecting(opening)

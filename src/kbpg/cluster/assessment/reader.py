@@ -127,11 +127,11 @@ class StateReader:
         if not self._servers:
             members = (member for view in self._views.values() for member in view)
             named = {m.name for m in members if m.role in LEADER_ROLES and m.state == "running"}
-        silent = {
+        unresponsive = {
             n for n in self._context.db_names if isinstance(self._error(self._ask.node, n), FactTimeout)
         }
-        silent |= self._lost.keys() if self._servers else set()
-        return named.pop() if len(named) == 1 and named <= silent else None
+        unresponsive |= self._lost.keys() if self._servers else set()
+        return named.pop() if len(named) == 1 and named <= unresponsive else None
 
     def _primary_in(self, view: Sequence[Member]) -> str:
         """Return the primary in a node's view of the cluster, under its name in the inventory, or ""."""

@@ -75,42 +75,40 @@ def complete_pki(
     not save what they issue and must not fail because time has passed. Raises CredentialsError listing every broken
     file. If the CA's key is lost, nothing is issued: see `Pki.unavailable`.
     """
-    moment = now or datetime.now(UTC)
-    work = _PkiBuilder(stored, moment)
+    current_time = now or datetime.now(UTC)
+    work = _PkiBuilder(stored, current_time)
     purposes = {CLIENT: CLIENT_ONLY}
     purposes |= {name: CertificateRequirements(alt_names, HOST_USAGES) for name, alt_names in names.items()}
     if certificate_file_name(CA) in stored.files and key_file_name(CA) not in stored.files:
         if renew:
             raise lost_ca_key_error(stored.directory, "renew the certificates")
-        return _pki_without_ca_key(stored, purposes, moment, dates=early)
-    authority = work.load_or_create_ca(cluster)
+        return _pki_without_ca_key(stored, purposes, current_time, dates=early)
+    ca = work.load_or_create_ca(cluster)
     found = {name: work.load_key_and_certificate(name) for name in purposes}
-    if work.problems or authority is None:
+    if work.problems or ca is None:
         raise CredentialsError("\n".join(work.problems), hint=_HINT)
     good = {
         name
         for name, (_, certificate) in found.items()
         if certificate is not None
         and not renew
-        and _meets_requirements(certificate, name, purposes[name], authority)
-        and (not early or _is_valid_long_enough(certificate, authority, moment))
+        and _meets_requirements(certificate, name, purposes[name], ca)
+        and (not early or _is_valid_long_enough(certificate, ca, current_time))
     }
-    late = validity_period_error(authority.certificate, moment)
+    late = validity_period_error(ca.certificate, current_time)
     if late and early:
-        hint = REPLACE_CA_COMMAND if authority.certificate.not_valid_after_utc <= moment else None
+        hint = REPLACE_CA_COMMAND if ca.certificate.not_valid_after_utc <= current_time else None
         raise CredentialsError(f"{stored.path(certificate_file_name(CA))}: {late}", hint=hint)
     if late:
-        return replace(_usable_leaves(work, purposes, good), ca_key=authority.key_pem)
+        return replace(_usable_leaves(work, purposes, good), ca_key=ca.key_pem)
     leaves = {}
     for name, purpose in purposes.items():
         key, certificate = found[name]
-        if renew or (certificate and not is_issued_by(certificate, authority.certificate)):
+        if renew or (certificate and not is_issued_by(certificate, ca.certificate)):
             key = None
-        leaves[name] = (
-            work.stored_leaf(name) if name in good else work.issue_leaf(name, key, purpose, authority)
-        )
+        leaves[name] = work.stored_leaf(name) if name in good else work.issue_leaf(name, key, purpose, ca)
     client = leaves.pop(CLIENT)
-    return Pki(authority.pem, authority.key_pem, leaves, client, frozenset(work.fresh), stored.exposed)
+    return Pki(ca.pem, ca.key_pem, leaves, client, frozenset(work.fresh), stored.exposed)
 
 
 def _pki_without_ca_key(
@@ -225,7 +223,7 @@ class _PkiBuilder:
         name: str,
         key: PrivateKey | None,
         purpose: CertificateRequirements,
-        authority: _CertificateAuthority,
+        ca: _CertificateAuthority,
     ) -> LeafCertificate:
         self.fresh.add(certificate_file_name(name))
         text = self.stored.files.get(key_file_name(name)) if key else None
@@ -233,7 +231,7 @@ class _PkiBuilder:
             self.fresh.add(key_file_name(name))
             key = new_key()
             text = key_pem(key)
-        made = issue_leaf_certificate(key, name, purpose, authority.certificate, authority.key, self._now)
+        made = issue_leaf_certificate(key, name, purpose, ca.certificate, ca.key, self._now)
         return LeafCertificate(certificate_pem(made), text)
 
     def _add_problem(self, file: str, text: str) -> None:
@@ -244,7 +242,7 @@ def _meets_requirements(
     certificate: x509.Certificate,
     name: str,
     purpose: CertificateRequirements,
-    authority: _CertificateAuthority,
+    ca: _CertificateAuthority,
 ) -> bool:
     """Return whether a leaf certificate has the names, usages and issuer that a new one would have."""
     has = subject_alt_names(certificate)
@@ -252,13 +250,11 @@ def _meets_requirements(
         common_name(certificate) == name
         and frozenset(has.as_strings()) == frozenset(purpose.names.as_strings())
         and extended_key_usages(certificate) == frozenset(purpose.usages)
-        and is_issued_by(certificate, authority.certificate)
+        and is_issued_by(certificate, ca.certificate)
     )
 
 
-def _is_valid_long_enough(
-    certificate: x509.Certificate, authority: _CertificateAuthority, now: datetime
-) -> bool:
+def _is_valid_long_enough(certificate: x509.Certificate, ca: _CertificateAuthority, now: datetime) -> bool:
     """Return whether a leaf certificate is valid now and for `RENEW_BEFORE` more, or for as long as its issuer."""
-    enough = min(now + RENEW_BEFORE, authority.certificate.not_valid_after_utc)
+    enough = min(now + RENEW_BEFORE, ca.certificate.not_valid_after_utc)
     return validity_period_error(certificate, now) is None and certificate.not_valid_after_utc >= enough

@@ -34,17 +34,17 @@ class HandshakeResult:
     strictly: str | None = None
 
 
-def verify_by_handshake(server: LeafCertificate, client: LeafCertificate, authority: str) -> HandshakeResult:
-    """Run a mutual TLS handshake between peers that present these certificates and trust the CA `authority`."""
-    strictly = _handshake_error(server, client, authority, DEFAULT_VERIFY_FLAGS | ssl.VERIFY_X509_STRICT)
+def verify_by_handshake(server: LeafCertificate, client: LeafCertificate, ca: str) -> HandshakeResult:
+    """Run a mutual TLS handshake between peers that present these certificates and trust the CA `ca`."""
+    strictly = _handshake_error(server, client, ca, DEFAULT_VERIFY_FLAGS | ssl.VERIFY_X509_STRICT)
     if strictly is None:
         return HandshakeResult()
-    refused = _handshake_error(server, client, authority, DEFAULT_VERIFY_FLAGS)
+    refused = _handshake_error(server, client, ca, DEFAULT_VERIFY_FLAGS)
     return HandshakeResult(refused) if refused else HandshakeResult(strictly=strictly)
 
 
 def _handshake_error(
-    server: LeafCertificate, client: LeafCertificate, authority: str, flags: ssl.VerifyFlags
+    server: LeafCertificate, client: LeafCertificate, ca: str, flags: ssl.VerifyFlags
 ) -> str | None:
     try:
         ends = (ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
@@ -54,7 +54,7 @@ def _handshake_error(
             end.verify_flags = flags
             end.check_hostname = False  # `missing_alt_names` checks all names
             end.verify_mode = ssl.CERT_REQUIRED
-            end.load_verify_locations(cadata=authority)
+            end.load_verify_locations(cadata=ca)
         handshake_in_memory(*ends)
     except ssl.SSLCertVerificationError as error:
         return None if error.verify_code in _VALIDITY_ERROR_CODES else error.verify_message
@@ -64,10 +64,10 @@ def _handshake_error(
     return None
 
 
-def handshake_in_memory(serving: ssl.SSLContext, asking: ssl.SSLContext) -> None:
+def handshake_in_memory(serving: ssl.SSLContext, connecting: ssl.SSLContext) -> None:
     """Run a TLS handshake in memory. Raises `ssl.SSLError` if one side rejects the other."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = asking.wrap_bio(back, there, server_side=False)
+    client = connecting.wrap_bio(back, there, server_side=False)
     server = serving.wrap_bio(there, back, server_side=True)
     for _ in range(8):
         for side in (client, server):

@@ -331,10 +331,10 @@ def subnets_in_use() -> list[IPv4Network]:
 def _routed_subnets() -> list[IPv4Network]:
     if not shutil.which("ip"):
         return []
-    asked = subprocess.run(
+    completed = subprocess.run(
         ["ip", "-json", "-4", "route"], capture_output=True, text=True, timeout=10, check=False
     )
-    if asked.returncode:
+    if completed.returncode:
         return []
-    targets = [route["dst"] for route in json.loads(asked.stdout or "[]")]
+    targets = [route["dst"] for route in json.loads(completed.stdout or "[]")]
     return [IPv4Network(target, strict=False) for target in targets if target != "default"]

@@ -65,11 +65,11 @@ def format_ssh_command(name: str, address: str, settings: Ssh, command: str) -> 
         words += ["-i", str(key)] if target.key or key.name not in DEFAULT_KEYS else []
     words += ["-J", ",".join(jumps)] if jumps else []
     words += _known_hosts_options(target)
-    rights = "" if target.user == "root" or not target.sudo else "sudo "
-    if rights and any(sign in command for sign in ("&", ";", "|", ">")):
+    sudo_prefix = "" if target.user == "root" or not target.sudo else "sudo "
+    if sudo_prefix and any(sign in command for sign in ("&", ";", "|", ">")):
         # sudo takes one command; the login shell would run the rest
         command = shlex.join(["sh", "-c", command])
-    return shlex.join([*words, f"{target.user}@{target.host}", rights + command])
+    return shlex.join([*words, f"{target.user}@{target.host}", sudo_prefix + command])
 
 
 def quote_ssh_option_path(path: Path) -> str:

@@ -27,7 +27,7 @@ AGENT_ERRORS = (OSError, paramiko.SSHException, ValueError)
 
 
 class AgentKey(paramiko.AgentKey):
-    """An agent key. If the agent does not sign, the signature is empty and `tell` receives the reason.
+    """An agent key. If the agent does not sign, the signature is empty and `report` receives the reason.
 
     paramiko requests the signature in the connection's own thread, where an exception would close the connection. The
     host rejects an empty signature like a wrong one, so the next key can be tried.
@@ -36,9 +36,9 @@ class AgentKey(paramiko.AgentKey):
     lost = False
     """Whether the agent connection is unusable, because a late response may still arrive on it."""
 
-    def __init__(self, key: paramiko.AgentKey, tell: Callable[[str], object]) -> None:
+    def __init__(self, key: paramiko.AgentKey, report: Callable[[str], object]) -> None:
         super().__init__(key.agent, key.blob, key.comment)
-        self._tell = tell
+        self._report = report
 
     def describe(self) -> str:
         return f"agent key {self.comment or self.get_name()}"
@@ -49,7 +49,7 @@ class AgentKey(paramiko.AgentKey):
             return super().sign_ssh_data(*data, **more)
         except AGENT_ERRORS as exc:
             self.lost = isinstance(exc, OSError)
-            self._tell(f"{self.describe()}: the agent could not sign with it ({_describe_error(exc)})")
+            self._report(f"{self.describe()}: the agent could not sign with it ({_describe_error(exc)})")
             return b""
 
 
@@ -71,23 +71,27 @@ class _Agent(paramiko.Agent):
 
 
 def agent_keys(
-    path: str, seconds: float, tell: Callable[[str], object], first: Sequence[bytes] = (), only: bool = False
+    path: str,
+    seconds: float,
+    report: Callable[[str], object],
+    first: Sequence[bytes] = (),
+    only: bool = False,
 ) -> Iterator[AgentKey]:
     """Yield the keys of the agent at the socket `path`: those whose public key is in `first`, then all others.
 
-    With `only`, the others are omitted. `seconds` is the timeout for each response. Errors are passed to `tell` and
+    With `only`, the others are omitted. `seconds` is the timeout for each response. Errors are passed to `report` and
     are not raised.
     """
     try:
         agent = _Agent(path, seconds)
     except AGENT_ERRORS as exc:
-        tell(f"could not get keys from the SSH agent at {path}: {_describe_error(exc)}")
+        report(f"could not get keys from the SSH agent at {path}: {_describe_error(exc)}")
         return
     try:
         places = {public: place for place, public in reversed(list(enumerate(first)))}
         keys = [key for key in agent.get_keys() if not only or key.blob in places]
         for each in sorted(keys, key=lambda key: places.get(key.blob, len(places))):
-            yield (key := AgentKey(each, tell))
+            yield (key := AgentKey(each, report))
             if key.lost:
                 return
     finally:

@@ -112,8 +112,8 @@ def request(
     text = None if body is None else json.dumps(body)
     if method == "GET":
         return _send_request(reader, method, port, path, text, login, in_clear, timeout)
-    told = [] if body is None else [json.dumps(mask_secret_settings(body))]
-    with journaled_change(reader, (method, path, *told), anyway=anyway) as note:
+    shown_body = [] if body is None else [json.dumps(mask_secret_settings(body))]
+    with journaled_change(reader, (method, path, *shown_body), anyway=anyway) as note:
         answer = _send_request(reader, method, port, path, text, login, in_clear, timeout)
         note.status = 0 if answer.status < 300 else f"HTTP {answer.status}"
         return answer

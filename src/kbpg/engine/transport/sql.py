@@ -288,7 +288,7 @@ def is_timeout(error: Exception, seconds: float) -> bool:
 def short_error_message(error: Exception) -> str:
     """Return the reason from a database error: the server's message, else libpq's first line."""
     lines = [line.strip() for line in str(error).splitlines() if line.strip()]
-    told = [line for line in lines if "FATAL:" in line or "ERROR:" in line]
-    text = (told or lines or [type(error).__name__])[0]
+    error_lines = [line for line in lines if "FATAL:" in line or "ERROR:" in line]
+    text = (error_lines or lines or [type(error).__name__])[0]
     _, _, reason = text.rpartition("failed: ")
     return reason.removeprefix("FATAL:").removeprefix("ERROR:").strip()

@@ -55,8 +55,8 @@ def connect(
     transports = open_connection(target, settings, ask=ask, accept_new=accept_new)
     try:
         link = SshConnection(name, transports, journal or NullRecorder())
-        asking = ask if isinstance(ask, Prompter) else None
-        link.sudo = detect_sudo_method(link, target, passwords=passwords, asking=asking)
+        prompter = ask if isinstance(ask, Prompter) else None
+        link.sudo = detect_sudo_method(link, target, passwords=passwords, prompter=prompter)
         return SshHost(name, address, link)
     except BaseException:
         close_all(transports)
@@ -123,9 +123,9 @@ class SshHost(Writer):
             return reading.outputs_by_key()
 
     def with_min_timeout(self, seconds: float) -> SshHost:
-        patient = copy.copy(self)
-        patient.min_timeout = seconds
-        return patient
+        extended = copy.copy(self)
+        extended.min_timeout = seconds
+        return extended
 
     def lower_read_priority(self) -> None:
         self._read_priority = _LOW_PRIORITY

@@ -48,12 +48,12 @@ def detect_sudo_method(
     target: Target,
     *,
     passwords: SudoPasswords | None = None,
-    asking: Prompter | None = None,
+    prompter: Prompter | None = None,
 ) -> Sudo:
     """Determine how to run commands as root on a host: directly or through sudo.
 
     With `sudo: false` in the inventory, they run directly. If sudo needs a password, this tries the one that another
-    host accepted for this user, then the one in the environment, then prompts up to three times through `asking`.
+    host accepted for this user, then the one in the environment, then prompts up to three times through `prompter`.
     Raises `AccessDenied`.
     """
     if target.user == "root":
@@ -68,7 +68,7 @@ def detect_sudo_method(
     messages = [line for line in answers[1:] if line.strip()]
     if passwords is None or not _PASSWORD_REQUIRED.search("\n".join(messages)):
         raise _sudo_denied_error(link, target, messages)
-    password = _find_sudo_password(link, target, passwords, asking, messages)
+    password = _find_sudo_password(link, target, passwords, prompter, messages)
     return Sudo(SUDO_WITH_PASSWORD, password)
 
 
@@ -76,7 +76,7 @@ def _find_sudo_password(
     link: SshConnection,
     target: Target,
     passwords: SudoPasswords,
-    asking: Prompter | None,
+    prompter: Prompter | None,
     messages: list[str],
 ) -> Secret:
     tried = passwords.accepted_password(target.user)
@@ -94,18 +94,18 @@ def _find_sudo_password(
             passwords.given = None
             passwords.settled = True
             messages = [f"sudo rejected the password in {SUDO_PASSWORD_VARIABLE}"]
-        if asking is None or passwords.settled:
+        if prompter is None or passwords.settled:
             raise _sudo_denied_error(link, target, messages)
-        return _prompt_for_password(link, target, passwords, asking)
+        return _prompt_for_password(link, target, passwords, prompter)
 
 
 def _prompt_for_password(
-    link: SshConnection, target: Target, passwords: SudoPasswords, asking: Prompter
+    link: SshConnection, target: Target, passwords: SudoPasswords, prompter: Prompter
 ) -> Secret:
     other = "different " if passwords.accepted_password(target.user) else ""
     question = f"sudo on {link.name} needs a {other}password for {target.user} (not echoed, not saved):"
     for _ in range(MAX_PASSWORD_PROMPTS):
-        password = asking.secret(question)
+        password = prompter.secret(question)
         if not password:
             break
         passwords.register_for_masking(password)

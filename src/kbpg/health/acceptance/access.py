@@ -461,20 +461,20 @@ def _measure_query_cancellation(
 
         def send_cancel_request() -> float:
             _wait_until_query_running(subject, mark, runs_on)
-            asked = time.monotonic()
+            sent_at = time.monotonic()
             connection.cancel_safe(timeout=CANCEL_TIMEOUT)
-            return asked
+            return sent_at
 
         parts = {
             "sleep": lambda: _run_pg_sleep_until_cancelled(connection, mark),
             "cancel": send_cancel_request,
         }
-        moments, reasons = attempt_each(
+        times, reasons = attempt_each(
             parts, lambda part: parts[part](), deadline=QUERY_START_TIMEOUT + CANCEL_TIMEOUT
         )
     if reasons:
         raise AttemptFailed("; ".join(reasons.values()))
-    return 1000 * (moments["sleep"] - moments["cancel"])
+    return 1000 * (times["sleep"] - times["cancel"])
 
 
 def _run_pg_sleep_until_cancelled(connection: psycopg.Connection[Any], mark: str) -> float:

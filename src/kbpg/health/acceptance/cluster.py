@@ -247,14 +247,14 @@ ProxyCheck = Callable[[str], tuple[list[str], str]]
 """Takes a proxy's name; returns its problems and its lines of evidence."""
 
 
-def _check_each_proxy(subject: AcceptanceSubject, summary: str, look: ProxyCheck) -> CheckVerdict:
+def _check_each_proxy(subject: AcceptanceSubject, summary: str, check: ProxyCheck) -> CheckVerdict:
     problems, evidence = [], []
     lost = subject.snapshot.unreachable
     for name in subject.context.proxy_names:
         if name in lost:
             problems.append(f"{name}: {lost[name].reason}")
             continue
-        wrong, line = look(name)
+        wrong, line = check(name)
         problems += [f"{name}: {text}" for text in wrong]
         evidence += [f"{name}: {part}" for part in line.splitlines()]
     return verdict_from_problems(problems, summary, evidence)
@@ -401,11 +401,11 @@ def check_pgbouncer_transaction_mode(subject: AcceptanceSubject) -> CheckVerdict
 
 
 def _check_pgbouncer_config(
-    subject: AcceptanceSubject, summary: str, look: Callable[[str, Any], tuple[list[str], str]]
+    subject: AcceptanceSubject, summary: str, check: Callable[[str, Any], tuple[list[str], str]]
 ) -> CheckVerdict:
     def check_proxy(name: str) -> tuple[list[str], str]:
         config, reason = subject.get_fact_or_error(make_pgbouncer_config_fact(subject.context), name)
-        return ([reason], "") if config is None else look(name, config)
+        return ([reason], "") if config is None else check(name, config)
 
     return _check_each_proxy(subject, summary, check_proxy)
 

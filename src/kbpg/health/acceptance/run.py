@@ -107,8 +107,8 @@ def run_checks(
     for check in checks:
         report(titles[check.id])
         began = time.monotonic()
-        away = [name for name in check.needs if results[name].outcome is not CheckOutcome.PASSED]
-        verdict = skipped_verdict(f"requires: {titles[away[0]]}") if away else _run_check(check, subject)
+        unmet = [name for name in check.needs if results[name].outcome is not CheckOutcome.PASSED]
+        verdict = skipped_verdict(f"requires: {titles[unmet[0]]}") if unmet else _run_check(check, subject)
         results[check.id] = CheckResult(
             verdict.outcome,
             mask(verdict.summary),

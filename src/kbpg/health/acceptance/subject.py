@@ -152,8 +152,8 @@ class AcceptanceSubject:
     def unreachable_among(self, names: Iterable[str]) -> dict[str, str]:
         """Return those of `names` that are not connected, with the reason."""
         lost = self.snapshot.unreachable
-        away = [name for name in names if name not in self.hosts]
-        return {name: lost[name].reason if name in lost else "not connected" for name in away}
+        unreachable = [name for name in names if name not in self.hosts]
+        return {name: lost[name].reason if name in lost else "not connected" for name in unreachable}
 
 
 def make_pgbouncer_config_fact(context: Context) -> PoolerConfigFact:

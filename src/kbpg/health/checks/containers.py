@@ -510,10 +510,10 @@ def check_unmanaged_cluster(snapshot: Snapshot) -> Iterable[Observation]:
         for name in snapshot.connected_db_hosts
         if has_unrecorded_data(snapshot.inventory, snapshot.facts, name)
     ]
-    proof = AdoptionCheck(snapshot.context, snapshot.facts)
-    if not hosts or not proof.has_primary:
+    check = AdoptionCheck(snapshot.context, snapshot.facts)
+    if not hosts or not check.has_primary:
         return
-    doubts = {host: proof.find_obstacles(host) for host in hosts}
+    doubts = {host: check.find_obstacles(host) for host in hosts}
     lines = dict.fromkeys(f"{host}: {line}" for host, found in doubts.items() for line in found)
     what = "the problems below prevent its adoption" if lines else "it can be adopted as it is"
     yield Observation(

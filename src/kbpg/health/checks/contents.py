@@ -28,8 +28,8 @@ def check_unlogged_relations(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def _mismatched_collations(snapshot: Snapshot, host: str) -> list[Collation]:
-    asked = [fact for fact in snapshot.ask.views.collations if snapshot.facts.was_queried(fact, host)]
-    found = parse_collations(_rows_of(snapshot, asked, host))
+    queried = [fact for fact in snapshot.ask.views.collations if snapshot.facts.was_queried(fact, host)]
+    found = parse_collations(_rows_of(snapshot, queried, host))
     return [each for each in found if each.actual != each.recorded]
 
 

@@ -15,10 +15,10 @@ def check_host_unreachable(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts that are unreachable or unresponsive, except for authentication and host key errors."""
     yield from _connection_failures(snapshot, refused=False)
     for host in snapshot.connected_hosts:
-        if silent := snapshot.unresponsive_reason(host.name):
+        if reason := snapshot.unresponsive_reason(host.name):
             yield Observation(
                 host.name,
-                f"connected, but the host is not responding: {silent}",
+                f"connected, but the host is not responding: {reason}",
                 remedy=snapshot.format_ssh_command(host.name, "true"),
             )
 

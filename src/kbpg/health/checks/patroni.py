@@ -266,9 +266,9 @@ def check_maintenance_mode(snapshot: Snapshot) -> Iterable[Observation]:
         return
     evidence = [f"reported by {', '.join(paused_nodes(snapshot))}"]
     configs = snapshot.on_nodes(snapshot.ask.config).values()
-    if asked := next((found for each in configs if (found := each.get(UNCONFIRMED_PAUSE_KEY))), ""):
+    if requested_at := next((found for each in configs if (found := each.get(UNCONFIRMED_PAUSE_KEY))), ""):
         evidence.append(
-            f"requested at {asked} by a `kbpg pause` that failed or was interrupted, so it may be unintended"
+            f"requested at {requested_at} by a `kbpg pause` that failed or was interrupted, so it may be unintended"
         )
     paused = Observation(CLUSTER, "Patroni is paused", tuple(evidence))
     decision = authorize(snapshot.outage, Resume())
@@ -291,13 +291,13 @@ def check_pending_restart(snapshot: Snapshot) -> Iterable[Observation]:
         if not node.pending_restart:
             continue
         waiting = [name for name, (_, _, pending) in snapshot.postgres_settings(host).items() if pending]
-        leads = host == snapshot.primary
+        is_primary = host == snapshot.primary
         repair = Repair(
             Action.RESTART_POSTGRESQL,
             host,
             f"restart PostgreSQL on {host} through Patroni",
             "causes a switchover: clients reconnect"
-            if leads
+            if is_primary
             else "this replica is unavailable for a few seconds",
         )
         yield Observation(

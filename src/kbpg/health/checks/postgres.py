@@ -174,8 +174,8 @@ def check_passwords_in_pg_stat_statements(snapshot: Snapshot) -> Iterable[Observ
 def _format_password_prompt_command(name: str) -> str:
     """Return a command that prompts for an unmanaged role's new password, as the superuser, who may change it."""
     # psql executes text in backquotes, and a role name can contain any character
-    asked = f"\\password {name}" if name.isidentifier() and name.isascii() else None
-    word = f'"{asked}"' if asked else shlex.quote(f"\\password {sql_identifier(name)}")
+    psql_command = f"\\password {name}" if name.isidentifier() and name.isascii() else None
+    word = f'"{psql_command}"' if psql_command else shlex.quote(f"\\password {sql_identifier(name)}")
     return f"{{kbpg}} psql -c {word}"
 
 

@@ -94,8 +94,8 @@ def _format_patroni_probe_command(snapshot: Snapshot, proxy: str, host: str, pat
     where = f"{snapshot.inventory.host(host).address}:{snapshot.inventory.ports.patroni}{path}"
     if not snapshot.context.tls.rest_api_uses_tls:
         return snapshot.format_ssh_command(proxy, "curl -sSI -m 3", f"http://{where}")
-    authority = f"{snapshot.paths.haproxy_dir}/{TLS_DIRECTORY}/{CA_FILE}"
-    return snapshot.format_ssh_command(proxy, "curl -sSI -m 3", "--cacert", authority, f"https://{where}")
+    ca_file = f"{snapshot.paths.haproxy_dir}/{TLS_DIRECTORY}/{CA_FILE}"
+    return snapshot.format_ssh_command(proxy, "curl -sSI -m 3", "--cacert", ca_file, f"https://{where}")
 
 
 def _format_enable_server_command(snapshot: Snapshot, proxy: str, server: Server) -> str:

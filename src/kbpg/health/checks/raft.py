@@ -113,7 +113,7 @@ def check_quorum(snapshot: Snapshot) -> Iterable[Observation]:
     if not found or not snapshot.health.of_kind(rules.NO_QUORUM):
         return
     names = {address: name for name, address in member_addresses(snapshot.context).items()}
-    away = {
+    down = {
         names.get(partner, partner) for status in found.values() for partner in status.disconnected_partners
     }
     lines = [
@@ -121,10 +121,10 @@ def check_quorum(snapshot: Snapshot) -> Iterable[Observation]:
         + (", ".join(names.get(p, p) for p, there in status.partners.items() if there) or "no peers")
         for host, status in found.items()
     ]
-    about = tuple(sorted(away & set(names.values()))) or (CLUSTER,)
+    about = tuple(sorted(down & set(names.values()))) or (CLUSTER,)
     yield Observation(
         CLUSTER,
-        f"no quorum: no connection to {', '.join(sorted(away)) or 'the other members'}",
+        f"no quorum: no connection to {', '.join(sorted(down)) or 'the other members'}",
         tuple(lines),
         decide(snapshot.outage).advice("{kbpg}"),
         about=about,

@@ -214,9 +214,9 @@ def strip_log_prefix(line: str) -> str:
 
 def format_psql_command(snapshot: Snapshot, host: str, *queries: str) -> str:
     """Return a command that runs the queries on the host's PostgreSQL over the Unix socket, without a password."""
-    asked = " ".join(f"-c {quote_for_shell(query)}" for query in queries)
+    arguments = " ".join(f"-c {quote_for_shell(query)}" for query in queries)
     return snapshot.format_ssh_command(
-        host, f"docker exec --user {CONTAINER_UID} {PATRONI} {socket_psql(snapshot)} {asked}"
+        host, f"docker exec --user {CONTAINER_UID} {PATRONI} {socket_psql(snapshot)} {arguments}"
     )
 
 

@@ -30,8 +30,8 @@ from kbpg.on_host.protocol import AgentError
 
 T = TypeVar("T")
 
-QUICK = "--io-timeout=2"
-PATIENT = "--io-timeout=15"
+SHORT_IO_TIMEOUT = "--io-timeout=2"
+LONG_IO_TIMEOUT = "--io-timeout=15"
 """How long pgBackRest waits for a response, but also how long it retries a connection that is refused."""
 SLOW_RESPONSE = re.compile(r"timeout(?! connecting)|no response within")
 """Errors that a longer io-timeout may cure."""
@@ -344,16 +344,16 @@ class Repo:
     def _query(self, run: Callable[[str], T]) -> T:
         """Call `run` with an io-timeout that soon reports a repository that is down, yet waits for a slow one."""
         if self.number == host.settings().streamed:
-            return run(QUICK)  # with a repository server, io-timeout applies only to connecting
+            return run(SHORT_IO_TIMEOUT)  # with a repository server, io-timeout applies only to connecting
         known_as_slow = host.TEMPORARY / f"slow-repository.{self.number}"
         if not known_as_slow.exists():
             try:
-                return run(QUICK)
+                return run(SHORT_IO_TIMEOUT)
             except AgentError as error:
                 if not SLOW_RESPONSE.search(str(error)):
                     raise
         try:
-            result = run(PATIENT)
+            result = run(LONG_IO_TIMEOUT)
         except AgentError:
             known_as_slow.unlink(missing_ok=True)
             raise
@@ -408,7 +408,7 @@ class Repo:
         """Create the stanza unless it exists. A repository server rejects this while WAL is being pushed."""
         with self.upload_lock():
             run_pgbackrest(
-                self.argv("stanza-create", PATIENT), 2 * INFO_TIMEOUT, env=cluster.libpq_environment()
+                self.argv("stanza-create", LONG_IO_TIMEOUT), 2 * INFO_TIMEOUT, env=cluster.libpq_environment()
             )
 
     def delete_stanza(self) -> None:
@@ -423,7 +423,7 @@ class Repo:
     def list_files(self, directory: str, *, recurse: bool = False) -> dict[str, ArchivedFile]:
         """List a directory, by the names that the files had in pg_wal."""
         if recurse:
-            argv = self.argv("repo-ls", PATIENT, "--recurse", "--output=json", directory)
+            argv = self.argv("repo-ls", LONG_IO_TIMEOUT, "--recurse", "--output=json", directory)
             listed = json.loads(run_pgbackrest(argv, LISTING_TIMEOUT))
         else:
             listed = json.loads(self._run_short_command("repo-ls", "--output=json", directory))
@@ -439,7 +439,7 @@ class Repo:
     def list_tree(self, directory: str) -> dict[str, ArchivedFile]:
         """List all files below a directory, by their relative paths."""
         listed = json.loads(
-            run_pgbackrest(self.argv("repo-ls", PATIENT, "--recurse", "--output=json", directory))
+            run_pgbackrest(self.argv("repo-ls", LONG_IO_TIMEOUT, "--recurse", "--output=json", directory))
         )
         return {
             path: ArchivedFile(f"{directory}/{path}", file["time"], "", file["size"])
@@ -464,12 +464,12 @@ class Repo:
 
     def read(self, file: ArchivedFile, *, raw: bool = False) -> bytes:
         """Return a file's content, decrypted unless `raw`."""
-        return run_pgbackrest(self.argv("repo-get", PATIENT, *(["--raw"] if raw else []), file.path))
+        return run_pgbackrest(self.argv("repo-get", LONG_IO_TIMEOUT, *(["--raw"] if raw else []), file.path))
 
     def read_lines(self, file: ArchivedFile, *, raw: bool = False) -> Generator[bytes, None, None]:
         """Like `read`, for a file that may be large. Closing the generator ends the download."""
         options = ["--buffer-size=64KiB", "--log-level-stderr=error", *(["--raw"] if raw else [])]
-        argv = self.argv("repo-get", PATIENT, *options, file.path, level="off")
+        argv = self.argv("repo-get", LONG_IO_TIMEOUT, *options, file.path, level="off")
         with subprocess.Popen(
             argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE
         ) as process:
@@ -500,18 +500,18 @@ class Repo:
 
     def remove(self, file: ArchivedFile) -> None:
         """Delete a file. pgBackRest 2.55 cannot do that through a repository server."""
-        run_pgbackrest(self.argv("repo-rm", PATIENT, file.path))
+        run_pgbackrest(self.argv("repo-rm", LONG_IO_TIMEOUT, file.path))
 
     def free_space_of(self, file: ArchivedFile) -> None:
         """Delete or empty a file. Neither needs free space."""
         if installed_version() >= (2, 60):  # it has no repo-put
             self.remove(file)
         else:
-            run_pgbackrest(self.argv("repo-put", PATIENT, "--raw", file.path))
+            run_pgbackrest(self.argv("repo-put", LONG_IO_TIMEOUT, "--raw", file.path))
 
     def push(self, path: Path, *options: str) -> None:
         """Archive a file. For WAL, hold `upload_lock`."""
-        run_pgbackrest(self.argv("archive-push", PATIENT, *options, str(path)))
+        run_pgbackrest(self.argv("archive-push", LONG_IO_TIMEOUT, *options, str(path)))
 
     def push_marker(self, name: str, content: bytes = b"") -> None:
         """Store a file of kbpg's own next to the timeline histories; pgBackRest ignores it there."""

@@ -24,7 +24,7 @@ class SourcedEntry:
 
 
 class LogReader:
-    """`first_time` is that of the first line of the last read. A reader that `is_patient` has no timeouts."""
+    """`first_time` is that of the first line of the last read. A reader that `waits_forever` has no timeouts."""
 
     def __init__(
         self,
@@ -33,7 +33,7 @@ class LogReader:
         entry_filter: EntryFilter,
         warn: Callable[[str], None],
         *,
-        is_patient: bool,
+        waits_forever: bool,
     ) -> None:
         self.source = source
         self.has_failed = False
@@ -41,7 +41,7 @@ class LogReader:
         self._start_transfer = start_transfer
         self._filter = entry_filter
         self._warn = warn
-        self._is_patient = is_patient
+        self._waits_forever = waits_forever
         self._assembler = EntryAssembler()
         self._last_time = entry_filter.since
         self._following: Transfer | None = None
@@ -84,7 +84,7 @@ class LogReader:
         return entries
 
     def _check_progress(self, transfer: Transfer) -> None:
-        if self._is_patient or self.has_failed or transfer.is_finished:
+        if self._waits_forever or self.has_failed or transfer.is_finished:
             return
         timeout = STALL_TIMEOUT if transfer.has_responded else RESPONSE_TIMEOUT
         if transfer.idle_seconds > timeout:

@@ -38,8 +38,8 @@ class Repeats:
     def hides(self, each: SourcedEntry) -> bool:
         """Count the entry, and return whether it has been shown often enough."""
         key = f"{each.source.host} {_PROCESS_ID.sub('', without_time(each.entry.text))}"
-        has_room = key in self._series or len(self._series) < MAX_SERIES
-        if not (each.entry.heading.is_postgresql and has_room):
+        can_track = key in self._series or len(self._series) < MAX_SERIES
+        if not (each.entry.heading.is_postgresql and can_track):
             return False
         series = self._series.setdefault(key, Series(each, _time_of(each)))
         series.last = each

@@ -330,8 +330,8 @@ class AdoptedClusterRecord(HostClaim):
             raise Refused(
                 f"this host is recorded with another system identifier: {'; '.join(change.diff_lines())}"
             )
-        asked: dict[str, tuple[Fact[object], ...]] = dict.fromkeys(self._hosts, (self._node,))
-        facts = runtime.refresh_facts(asked | {runtime.place: (self._data, self._node)})
+        queries: dict[str, tuple[Fact[object], ...]] = dict.fromkeys(self._hosts, (self._node,))
+        facts = runtime.refresh_facts(queries | {runtime.place: (self._data, self._node)})
         desired = self.want(facts)
         assert isinstance(desired, Mapping)  # noqa: S101 (`want` above)
         here = facts.get(self._data)

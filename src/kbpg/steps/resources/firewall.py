@@ -531,8 +531,8 @@ class FirewallRules(Resource):
         before = runtime.host.run(["sh", "-c", _SET_PATH + f"nft list table inet {TABLE}"], check=False)
         if not before.ok:
             return remove_rules
-        anew = f"add table inet {TABLE}\ndelete table inet {TABLE}\n{before.stdout}"
-        return lambda runtime: load_rules(runtime, anew.encode())
+        replacement = f"add table inet {TABLE}\ndelete table inet {TABLE}\n{before.stdout}"
+        return lambda runtime: load_rules(runtime, replacement.encode())
 
 
 def remove_rules(runtime: Runtime) -> None:

@@ -135,8 +135,8 @@ def table_creator_roles(inventory: Inventory, database: OwnDatabase, schema: str
     return list(dict.fromkeys(found))
 
 
-def _format_privileges(rights: Iterable[str]) -> str:
-    return ", ".join(rights) or "none"
+def _format_privileges(privileges: Iterable[str]) -> str:
+    return ", ".join(privileges) or "none"
 
 
 class DependentGrants:
@@ -165,8 +165,8 @@ class DependentGrants:
                 found.setdefault(right, set()).add(name)
         return found
 
-    def without_retained(self, kind: str, rights: Iterable[str]) -> list[str]:
-        return [right for right in rights if right not in self.retained_privileges(kind)]
+    def without_retained(self, kind: str, privileges: Iterable[str]) -> list[str]:
+        return [right for right in privileges if right not in self.retained_privileges(kind)]
 
     def describe(self) -> list[str]:
         """Return one line per affected grantee and privilege, saying whether it is revoked or kept."""
@@ -258,7 +258,10 @@ class SchemaGrant(PrimaryResource):
             for c in self._creators
             for k in ("tables", "sequences")
         }
-        return {**{kind: _format_privileges(rights) for kind, rights in self._desired.items()}, **future}
+        return {
+            **{kind: _format_privileges(privileges) for kind, privileges in self._desired.items()},
+            **future,
+        }
 
     def _dependent_grants(self, given: Rows) -> DependentGrants:
         return DependentGrants(self._context, self._role, given, self._desired, self._schema)
@@ -433,10 +436,10 @@ class OwnerAccess(PrimaryResource):
         rows = self.on_primary(facts, self._fact)
         shown = {}
         for name, schema in self._creator_schema_pairs(facts):
-            for kind, rights in self._object_kinds(schema).items():
+            for kind, privileges in self._object_kinds(schema).items():
                 found = {str(row[4]) for row in rows if row[:4] == (name, schema, kind, self._owner)}
-                held = [right for right in ALL_PRIVILEGES[rights] if right in found]
-                whole = found.issuperset(privileges_in_version(rights, self._major))
+                held = [right for right in ALL_PRIVILEGES[privileges] if right in found]
+                whole = found.issuperset(privileges_in_version(privileges, self._major))
                 shown[self._state_key(name, schema, kind)] = "all" if whole else _format_privileges(held)
         return shown
 
@@ -486,10 +489,10 @@ def _grant_and_revoke_statements(
     more = [right for right in desired if partly or right not in have]
     less = [right for right in sorted(have) if right not in desired]
     found = []
-    for verb, rights in (("GRANT", more), ("REVOKE", less)):
-        if rights:
+    for verb, privileges in (("GRANT", more), ("REVOKE", less)):
+        if privileges:
             last = SQL(" CASCADE") if cascade and verb == "REVOKE" else SQL("")
-            found.append(_build_privilege_statement(verb, rights, target, role) + last)
+            found.append(_build_privilege_statement(verb, privileges, target, role) + last)
     return found
 
 
@@ -508,15 +511,15 @@ def _revoke_as_grantor_statements(
         if grantee == role and too_many and name not in passed.retained_privileges(kind).get(right, ()):
             too_much.setdefault((grantor, kind, schema, name), []).append(right)
     statements: list[SQL | Composed] = []
-    for (grantor, kind, schema, name), rights in too_much.items():
+    for (grantor, kind, schema, name), privileges in too_much.items():
         revoke = _build_privilege_statement(
-            "REVOKE", rights, _on_clause(kind, schema, name), Identifier(role)
+            "REVOKE", privileges, _on_clause(kind, schema, name), Identifier(role)
         )
         revoke += SQL(" CASCADE") if passed.cascade else SQL("")
         statements += [SQL("SET ROLE {}").format(Identifier(grantor)), revoke, SQL("RESET ROLE")]
     return statements
 
 
-def _build_privilege_statement(verb: str, rights: Sequence[str], target: Composed, role: Any) -> Composed:
-    words: list[SQL | Composed] = [SQL(verb), SQL(", ").join(SQL(right) for right in rights)]
+def _build_privilege_statement(verb: str, privileges: Sequence[str], target: Composed, role: Any) -> Composed:
+    words: list[SQL | Composed] = [SQL(verb), SQL(", ").join(SQL(right) for right in privileges)]
     return SQL(" ").join([*words, target, SQL("TO" if verb == "GRANT" else "FROM"), role])

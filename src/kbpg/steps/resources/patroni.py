@@ -240,9 +240,9 @@ def desired_configuration(
     host that `--host` excludes is unreachable, the smallest host is unknown, so settings derived from it are kept.
     """
     inventory = context.inventory
-    away = _unreachable_excluded_hosts(context, facts) if present else []
+    unreachable = _unreachable_excluded_hosts(context, facts) if present else []
     hardware = minimum_hardware(
-        facts, [name for name in context.topology.with_shared_sizing if name not in away]
+        facts, [name for name in context.topology.with_shared_sizing if name not in unreachable]
     )
     memory = _memory_for_postgresql(context, hardware)
     disk = smallest_disk_size(facts, context.db_names, host_paths(context).data_mount)
@@ -260,11 +260,13 @@ def desired_configuration(
         slot_names,
         _parse_int(found.get("max_wal_senders")),
     )
-    if away:
+    if unreachable:
         kept = postgres.HARDWARE_PARAMETERS & found.keys() - inventory.postgresql.parameters.keys()
         # A parameter that must be off is turned off whatever the hardware (CVE-2026-3172, services/postgres.py)
         parameters |= {name: found[name] for name, value in parameters.items() if name in kept and value != 0}
-    temp_file_limit = found.get("temp_file_limit") if away else _resized_temp_file_limit(context, facts, disk)
+    temp_file_limit = (
+        found.get("temp_file_limit") if unreachable else _resized_temp_file_limit(context, facts, disk)
+    )
     if present and temp_file_limit is not None:
         parameters.setdefault("temp_file_limit", temp_file_limit)
     desired = patroni.build_dynamic_config(inventory, parameters)
@@ -431,9 +433,9 @@ class DynamicConfig(Resource):
 
     def plan_notes(self, facts: Facts) -> list[str]:
         """Return what was not compared, and which inventory settings cannot be applied as written."""
-        away = _unreachable_excluded_hosts(self._context, facts)
+        unreachable = _unreachable_excluded_hosts(self._context, facts)
         kept = "settings derived from the smallest host's memory, cores and disk are left unchanged"
-        missed = [f"{kept}: could not reach {', '.join(away)}"] if away else []
+        missed = [f"{kept}: could not reach {', '.join(unreachable)}"] if unreachable else []
         if self._context.db_names_outside_limit and _must_defer_timer_change(
             self._context, self._current_config(facts)
         ):
@@ -572,8 +574,8 @@ class DynamicConfig(Resource):
         the connection to a node is lost.
         """
         seconds = 2 * self._context.inventory.timers.loop_wait + RELOAD_MARGIN
-        away = _unreachable_excluded_hosts(self._context, runtime.facts)
-        names = [name for name in self._context.db_names if name not in away]
+        unreachable = _unreachable_excluded_hosts(self._context, runtime.facts)
+        names = [name for name in self._context.db_names if name not in unreachable]
         queries = dict.fromkeys(names, (self._load, self._node))
         for _ in runtime.poll(seconds, each=queries):
             facts = runtime.refresh_facts(queries)

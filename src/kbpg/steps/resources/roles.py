@@ -392,8 +392,8 @@ class ManagedRole(PrimaryResource):
     def want(self, facts: Facts) -> Want:
         limit = self._role.connection_limit
         attributes = {"replication": self._role.replication, "createdb": self._role.create_databases}
-        rights = ", ".join(name for name, is_granted in attributes.items() if is_granted) or "none"
-        shown = self._build_state(self._role.login, "none" if limit is None else limit, rights)
+        privileges = ", ".join(name for name, is_granted in attributes.items() if is_granted) or "none"
+        shown = self._build_state(self._role.login, "none" if limit is None else limit, privileges)
         return {**shown, "password": "matches"} if self._role.login else shown
 
     def have(self, facts: Facts) -> Want:
@@ -418,8 +418,10 @@ class ManagedRole(PrimaryResource):
             return "matches"  # a password generated in this run may already have been set
         return NOT_IN_CREDENTIALS_FILE if verifier and self._made_up else "differs"
 
-    def _build_state(self, login: bool, limit: str | int, rights: str, valid: bool = True) -> dict[str, Any]:
-        return {"login": login, "connection limit": limit, "attributes": rights, "valid": valid}
+    def _build_state(
+        self, login: bool, limit: str | int, privileges: str, valid: bool = True
+    ) -> dict[str, Any]:
+        return {"login": login, "connection limit": limit, "attributes": privileges, "valid": valid}
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Create or alter the role. Raises `NotConverged` rather than replace a password that kbpg does not know."""

@@ -107,10 +107,10 @@ def start_service(runtime: Runtime, service: str, answers: str, *, deadline: flo
         if systemd
         else ["tail", "-n", "5", f"/var/log/{service}.log"]
     )
-    told = [each.stdout + each.stderr for each in (started, output, runtime.host.run(log, check=False))]
+    outputs = [each.stdout + each.stderr for each in (started, output, runtime.host.run(log, check=False))]
     raise NotConverged(
         f"{service} was installed, but did not respond within {deadline:g} s",
-        detail=[line for text in told for line in text.strip().splitlines()],
+        detail=[line for text in outputs for line in text.strip().splitlines()],
         hint=f"on the host: `{' '.join(argv)}`",
     )
 

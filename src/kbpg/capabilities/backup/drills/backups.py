@@ -49,33 +49,33 @@ def repository_ports(inventory: Inventory) -> list[int]:
     return sorted(set(found))
 
 
-def inject_repository_outage(scene: RunningDrill) -> None:
+def inject_repository_outage(running: RunningDrill) -> None:
     """Block all db hosts from the repositories for the drill's duration, and check that `kbpg diagnose` detects it.
 
     Raises `HostError`.
     """
-    drill_cluster = scene.drill_cluster
-    began = scene.clock()
+    drill_cluster = running.drill_cluster
+    began = running.clock()
     for name in drill_cluster.context.db_names:
         drill_cluster.links.call_on_host(
             name,
             lambda host: host_faults.block_outgoing_ports(
-                host, repository_ports(drill_cluster.context.inventory), scene.lasts
+                host, repository_ports(drill_cluster.context.inventory), running.lasts
             ),
         )
-    Progress(scene.drill_cluster.report).begin(DrillPhase.FAULT_ACTIVE)
-    ends = began + scene.lasts
-    polls = Poll(ends - DIAGNOSE_INTERVAL - scene.clock(), DIAGNOSE_INTERVAL)
+    Progress(running.drill_cluster.report).begin(DrillPhase.FAULT_ACTIVE)
+    ends = began + running.lasts
+    polls = Poll(ends - DIAGNOSE_INTERVAL - running.clock(), DIAGNOSE_INTERVAL)
     if named := polls.until(lambda: _diagnose_repository_problem(drill_cluster)):
-        scene.happened("named", f"kbpg diagnose: {named}")
-    time.sleep(max(0.0, ends - scene.clock()))
+        running.happened("named", f"kbpg diagnose: {named}")
+    time.sleep(max(0.0, ends - running.clock()))
     if not named:
-        scene.happened(
+        running.happened(
             "unnamed", "kbpg diagnose did not detect the outage: the primary's host checks only once a minute"
         )
-        if scene.lasts >= DETECTION_TIMEOUT:
-            scene.problems.append(
-                f"kbpg diagnose did not detect the repository outage within {scene.lasts:g} s"
+        if running.lasts >= DETECTION_TIMEOUT:
+            running.problems.append(
+                f"kbpg diagnose did not detect the repository outage within {running.lasts:g} s"
             )
 
 
@@ -99,15 +99,17 @@ def _diagnose_repository_problem(drill_cluster: DrillCluster) -> str:
     return found[0].seen if found else ""
 
 
-def wait_until_wal_archived(scene: RunningDrill) -> None:
+def wait_until_wal_archived(running: RunningDrill) -> None:
     """Wait until all WAL written so far is archived. Raises `KbpgError` on timeout."""
-    began = scene.clock()
-    runtime = scene.drill_cluster.runtime
-    primary = scene.drill_cluster.current_primary()
+    began = running.clock()
+    runtime = running.drill_cluster.runtime
+    primary = running.drill_cluster.current_primary()
     restore_copy.await_archived(
         runtime, primary, restore_copy.commit_and_switch_wal(runtime, primary).segment, ARCHIVE_TIMEOUT
     )
-    scene.happened("archived", f"all WAL was archived {scene.clock() - began:.1f} s after the outage ended")
+    running.happened(
+        "archived", f"all WAL was archived {running.clock() - began:.1f} s after the outage ended"
+    )
 
 
 # --- Point-in-time recovery and undo ---
@@ -144,50 +146,50 @@ def ensure_backup_exists(drill_cluster: DrillCluster, target: str) -> None:
         backups.back_up(drill_cluster.runtime, lambda *_: None)
 
 
-def restore_verify_and_undo(scene: RunningDrill) -> None:
+def restore_verify_and_undo(running: RunningDrill) -> None:
     """Restore the cluster to a point in time while clients write, verify the rows, and undo the restore.
 
     Raises `KbpgError`; `revert_restore_drill` then undoes what has been changed.
     """
-    moment = _read_primary_clock(scene)
-    scene.happened("noted", f"recovery target: {moment.at:%H:%M:%S.%f} UTC")
+    target_time = _read_primary_clock(running)
+    running.happened("noted", f"recovery target: {target_time.at:%H:%M:%S.%f} UTC")
     # So that each client has a later row
-    scene.workload.wait_for_clients_to_succeed(moment.known, scene.clock() + 30.0)
-    runtime = scene.drill_cluster.runtime
-    change = _restore_copy_to_time(runtime, moment.at)
-    before = scene.clock()
+    running.workload.wait_for_clients_to_succeed(target_time.known, running.clock() + 30.0)
+    runtime = running.drill_cluster.runtime
+    change = _restore_copy_to_time(runtime, target_time.at)
+    before = running.clock()
     restore.cut_over(runtime, change)
-    Progress(scene.drill_cluster.report).begin(DrillPhase.FAULT_ACTIVE)
-    attempts = scene.workload.attempts(AccessPath.POOLED, AccessPath.DIRECT)
-    timeline, rows = _read_timeline_and_rows(scene.drill_cluster, change.to)
-    scene.set_aside.add(timeline)
-    scene.problems += _verify_restored_rows(scene, attempts, rows, moment, before, timeline)
-    scene.workload.wait_for_clients_to_succeed(scene.clock(), scene.clock() + 60.0)
+    Progress(running.drill_cluster.report).begin(DrillPhase.FAULT_ACTIVE)
+    attempts = running.workload.attempts(AccessPath.POOLED, AccessPath.DIRECT)
+    timeline, rows = _read_timeline_and_rows(running.drill_cluster, change.to)
+    running.set_aside.add(timeline)
+    running.problems += _verify_restored_rows(running, attempts, rows, target_time, before, timeline)
+    running.workload.wait_for_clients_to_succeed(running.clock(), running.clock() + 60.0)
     undo_last_restore(runtime)
-    scene.happened(
+    running.happened(
         "returned", f"restore undone: {find_primary(runtime)} is the primary, with the pre-restore data"
     )
 
 
-def _read_primary_clock(scene: RunningDrill) -> ClockReading:
+def _read_primary_clock(running: RunningDrill) -> ClockReading:
     """Return the time on the primary's clock, which also stamps its commits. Raises `KbpgError`."""
-    drill_cluster = scene.drill_cluster
-    asked = scene.clock()
+    drill_cluster = running.drill_cluster
+    asked = running.clock()
     (at,) = _query_drill_database(
         drill_cluster, drill_cluster.current_primary(), "select extract(epoch from clock_timestamp())::float8"
     )[0]
-    return ClockReading(datetime.fromtimestamp(float(at), UTC), asked, scene.clock())
+    return ClockReading(datetime.fromtimestamp(float(at), UTC), asked, running.clock())
 
 
-def _restore_copy_to_time(runtime: Runtime, moment: datetime) -> Cutover:
-    """Restore a copy to `moment` on a replica's host, and return the planned cutover. Raises `KbpgError`."""
+def _restore_copy_to_time(runtime: Runtime, target_time: datetime) -> Cutover:
+    """Restore a copy to `target_time` on a replica's host, and return the planned cutover. Raises `KbpgError`."""
 
     def refuse_to_remove_replica(drill_cluster: object) -> None:
         raise Refused(
             "no host has disk space for a second copy of the data, and a drill never removes a replica"
         )
 
-    request = restore_copy.CopyRequest(moment.isoformat(), Target("time", moment.isoformat()))
+    request = restore_copy.CopyRequest(target_time.isoformat(), Target("time", target_time.isoformat()))
     return restore_copy.restore_or_reuse_copy(
         runtime, request, refuse_to_remove_replica, lambda *_: None
     ).change
@@ -213,10 +215,10 @@ def _query_drill_database(drill_cluster: DrillCluster, name: str, query: str) ->
 
 
 def _verify_restored_rows(
-    scene: RunningDrill,
+    running: RunningDrill,
     attempts: Sequence[Attempt],
     rows: set[tuple[int, int]],
-    moment: ClockReading,
+    target_time: ClockReading,
     before: float,
     timeline: int,
 ) -> list[str]:
@@ -227,11 +229,11 @@ def _verify_restored_rows(
     known = [
         each for each in attempts if each.outcome is AttemptOutcome.ACKNOWLEDGED and each.timeline != timeline
     ]
-    earlier = {(each.client, n) for each in known if each.ended < moment.asked for n in each.row_numbers}
-    later = {(each.client, n) for each in known if each.begun > moment.known for n in each.row_numbers}
-    scene.happened(
+    earlier = {(each.client, n) for each in known if each.ended < target_time.asked for n in each.row_numbers}
+    later = {(each.client, n) for each in known if each.begun > target_time.known for n in each.row_numbers}
+    running.happened(
         "restored",
-        f"restored in {before - moment.known:.1f} s, cutover done: {len(earlier & rows)} rows from before the "
+        f"restored in {before - target_time.known:.1f} s, cutover done: {len(earlier & rows)} rows from before the "
         f"recovery target are present, {len(later - rows)} later ones are absent",
     )
     found = []

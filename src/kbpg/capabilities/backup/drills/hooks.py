@@ -38,7 +38,7 @@ DRILLS = (
         lambda context, _: tuple(UndoStep(soak.REACH_REPOSITORY, name) for name in context.db_names),
         None,
         uniform_goals(2.0),
-        mends=True,
+        needs_undo=True,
         hold=60.0,
         meanwhile=backups.inject_repository_outage,
         afterwards=backups.wait_until_wal_archived,

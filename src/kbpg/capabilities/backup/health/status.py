@@ -149,9 +149,9 @@ def _describe_recovery_window(found: BackupSummary, *, stuck: bool) -> str:
     return f"{window}; gaps: kbpg backup list" if found.gaps else window
 
 
-def format_time_ago(moment: str, now: datetime) -> str:
+def format_time_ago(timestamp: str, now: datetime) -> str:
     """Return the age of an ISO 8601 timestamp, such as `4 min ago`."""
-    minutes = (now - datetime.fromisoformat(moment)).total_seconds() / 60
+    minutes = (now - datetime.fromisoformat(timestamp)).total_seconds() / 60
     if minutes < 60:
         return f"{max(minutes, 0):.0f} min ago"
     return f"{minutes / 60:.0f} h ago" if minutes < 48 * 60 else f"{minutes / 1440:.0f} d ago"

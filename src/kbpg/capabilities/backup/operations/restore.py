@@ -163,13 +163,13 @@ def _require_same_primary(runtime: Runtime, change: Cutover) -> None:
     The copy might have the same number as the new timeline. Patroni would then rewind no node, and the archive would
     get two files with the same name.
     """
-    leading, timeline = current_primary(runtime)
-    if (leading, timeline) != (change.leaving, change.timeline):
+    primary, timeline = current_primary(runtime)
+    if (primary, timeline) != (change.leaving, change.timeline):
         raise Refused(
             "cannot cut over to the copy: the primary has changed since the copy was made",
             detail=[
                 f"before: {change.leaving or 'no primary'}, timeline {change.timeline}",
-                f"now: {leading or 'no primary'}, timeline {timeline}",
+                f"now: {primary or 'no primary'}, timeline {timeline}",
             ],
             hint="run the same command again",
         )

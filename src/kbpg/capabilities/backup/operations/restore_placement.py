@@ -12,7 +12,12 @@ from dataclasses import dataclass
 
 from kbpg.capabilities.backup.services.agent import BackupAgentClient, call_agent
 from kbpg.capabilities.backup.services.restore_state import connected_db_hosts
-from kbpg.cluster.replicas import ReplicaInspector, RoomFact, disk_space_for_clone, list_switchover_candidates
+from kbpg.cluster.replicas import (
+    DirectorySpaceFact,
+    ReplicaInspector,
+    disk_space_for_clone,
+    list_switchover_candidates,
+)
 from kbpg.common.errors import HostError, Refused
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
@@ -53,48 +58,48 @@ class CopyPlacement:
 
 
 def find_copy_placement(
-    rooms: Mapping[str, DiskSpace], leading: str, size: int, *, clients: bool
+    spaces: Mapping[str, DiskSpace], primary: str, size: int, *, clients: bool
 ) -> CopyPlacement | None:
     """Return the placement for a copy of `size` bytes, or None if it does not fit.
 
-    `rooms` covers the primary `leading` and the streaming replicas. The data of the only replica is never removed.
+    `spaces` covers the primary `primary` and the streaming replicas. The data of the only replica is never removed.
     With `clients`, the copy will serve clients, and the primary's data is kept.
     """
-    replicas = {name: room for name, room in rooms.items() if name != leading}
-    full = leading if clients and rooms[leading].free < size else ""
-    if beside := [name for name, room in replicas.items() if room.free >= size]:
-        return CopyPlacement(max(beside, key=lambda name: (rooms[name].free, name)), full=full)
-    instead = [name for name, room in replicas.items() if room.data + room.free >= size]
+    replicas = {name: space for name, space in spaces.items() if name != primary}
+    full = primary if clients and spaces[primary].free < size else ""
+    if beside := [name for name, space in replicas.items() if space.free >= size]:
+        return CopyPlacement(max(beside, key=lambda name: (spaces[name].free, name)), full=full)
+    instead = [name for name, space in replicas.items() if space.data + space.free >= size]
     if not instead or len(replicas) == 1:
         return None
-    best = max(instead, key=lambda name: rooms[name].data + rooms[name].free)
+    best = max(instead, key=lambda name: spaces[name].data + spaces[name].free)
     return CopyPlacement(best, vacated=True, full=full)
 
 
-def read_primary_and_replica_disk_space(runtime: Runtime, leading: str) -> dict[str, DiskSpace]:
+def read_primary_and_replica_disk_space(runtime: Runtime, primary: str) -> dict[str, DiskSpace]:
     """Return the disk space of the primary and of the streaming replicas. Raises `Refused` if there are none."""
     fit = [
         each.name
-        for each in list_switchover_candidates(runtime, leading)
+        for each in list_switchover_candidates(runtime, primary)
         if each.state == "streaming" and each.name in runtime.hosts
     ]
-    rooms = read_disk_space_by_host(runtime, [*fit, leading], optional=fit)
-    if not any(name in rooms for name in fit):
+    spaces = read_disk_space_by_host(runtime, [*fit, primary], optional=fit)
+    if not any(name in spaces for name in fit):
         raise Refused(
             "there is no streaming replica on whose host a copy could be restored", hint="kbpg status"
         )
-    return rooms
+    return spaces
 
 
 def require_copy_placement(
-    rooms: Mapping[str, DiskSpace], leading: str, size: int, *, clients: bool
+    spaces: Mapping[str, DiskSpace], primary: str, size: int, *, clients: bool
 ) -> CopyPlacement:
     """Return where a copy of `size` bytes is made. Raises `Refused` if no disk has the space."""
-    found = find_copy_placement(rooms, leading, disk_space_for_clone(size), clients=clients)
+    found = find_copy_placement(spaces, primary, disk_space_for_clone(size), clients=clients)
     if found is None:
         raise Refused(
             f"not enough disk space: {disk_space_for_clone(size) >> 20} MB are needed on a replica's host",
-            detail=[f"{name}: {room.free >> 20} MB free" for name, room in rooms.items()],
+            detail=[f"{name}: {space.free >> 20} MB free" for name, space in spaces.items()],
             hint="kbpg restore discard removes what is kept of an earlier restore",
         )
     return found
@@ -105,7 +110,7 @@ def read_disk_space_by_host(
 ) -> dict[str, DiskSpace]:
     """Raises `HostError` if the query fails, except on an `optional` host, which is left out."""
     paths = host_paths(runtime.context)
-    fact = RoomFact(paths.data_mount, paths.pgdata)
+    fact = DirectorySpaceFact(paths.data_mount, paths.pgdata)
     facts = runtime.refresh_facts(dict.fromkeys(names, (fact,)))
     found = {}
     for name in names:
@@ -149,9 +154,9 @@ def add_placeholder_if_disk_full(runtime: Runtime, host: str, like: str) -> bool
 
     Return whether it has a placeholder. Raises `HostError`.
     """
-    rooms = read_disk_space_by_host(runtime, [host, like], optional=[host, like])
-    is_measured = host in rooms and like in rooms
-    if not is_measured or rooms[host].data + rooms[host].free < disk_space_for_clone(rooms[like].data):
+    spaces = read_disk_space_by_host(runtime, [host, like], optional=[host, like])
+    is_measured = host in spaces and like in spaces
+    if not is_measured or spaces[host].data + spaces[host].free < disk_space_for_clone(spaces[like].data):
         run_agent_with_patroni_stopped(runtime, host, AddPlaceholder())
     return has_placeholder(runtime, host)
 

@@ -22,11 +22,11 @@ REWIND_TIMEOUT = 60.0
 
 def await_replicas(runtime: Runtime) -> None:
     """Wait until every replica without a placeholder or a delay is streaming. Raises `KbpgError`."""
-    leading = find_primary(runtime)
+    primary = find_primary(runtime)
     idle = hosts_with_placeholder(runtime)
     since = time.monotonic()
     for name in runtime.context.topology.current:
-        if name == leading or name not in runtime.hosts or name in idle:
+        if name == primary or name not in runtime.hosts or name in idle:
             continue
         if _replica_needs_new_clone(runtime, name, since) or not _await_long_rewind(runtime, name):
             runtime.report(f"{name}: could not be rewound, and needs a new clone")
@@ -48,9 +48,9 @@ def clone_delayed_replicas(runtime: Runtime) -> None:
     """Patroni would let them replay the abandoned WAL before it rewinds them. Raises `KbpgError`."""
     node = NodeFact(runtime.context.inventory.ports.patroni)
     for name in (each for each in runtime.context.topology.delayed if each in runtime.hosts):
-        leading = find_primary(runtime)
+        primary = find_primary(runtime)
         own = runtime.facts.get_or_none(node, name)
-        if not (own and own.is_running and own.timeline == runtime.facts.get(node, leading).timeline):
+        if not (own and own.is_running and own.timeline == runtime.facts.get(node, primary).timeline):
             runtime.report(f"{name}: replacing its delayed data, which belongs to the abandoned timeline")
             reinitialize(runtime, name)
 

@@ -143,8 +143,8 @@ def _ensure_restored_primary(runtime: Runtime, change: Cutover) -> str:
         if call_agent(host, HoldsLeaderLock()):
             return change.to
         with suppress(Refused):
-            if (leading := find_primary(runtime)) != change.to:
-                return leading
+            if (primary := find_primary(runtime)) != change.to:
+                return primary
         found = runtime.facts.get_or_none(node, change.to)
         if found and found.paused and not found.is_primary:
             request_restart(runtime.for_place(change.to), COPY_START_TIMEOUT)

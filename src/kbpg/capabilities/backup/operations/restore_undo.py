@@ -76,11 +76,11 @@ def prepare_undo(runtime: Runtime) -> Cutover:
         )
     host = max(found, key=lambda name: found[name][-1])
     runtime.context.inventory.topology.require_promotable(host)
-    leading, timeline = current_primary(runtime)
-    if leading == host and runtime.context.inventory.has_failover:
+    primary, timeline = current_primary(runtime)
+    if primary == host and runtime.context.inventory.has_failover:
         raise Refused(
             f"the data from before the restore is on {host}, which is now the primary",
             hint="run kbpg switchover, then try again",
         )
     discard_pending_copy(runtime)
-    return Cutover(leading, host, f"before-{found[host][-1]}", directory_timestamp(), timeline)
+    return Cutover(primary, host, f"before-{found[host][-1]}", directory_timestamp(), timeline)

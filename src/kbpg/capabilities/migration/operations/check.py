@@ -7,7 +7,12 @@ from kbpg.capabilities.backup.services.restore_state import pending_restore
 from kbpg.capabilities.migration.services.agent import call_agent, local_server
 from kbpg.capabilities.migration.services.protection import describe_assumption, describe_gaps
 from kbpg.capabilities.migration.services.state import Upgrade, read_import
-from kbpg.cluster.replicas import RoomFact, disk_space_for_clone, find_primary, list_switchover_candidates
+from kbpg.cluster.replicas import (
+    DirectorySpaceFact,
+    disk_space_for_clone,
+    find_primary,
+    list_switchover_candidates,
+)
 from kbpg.common.errors import HostError, Refused
 from kbpg.common.local import format_kbpg_command
 from kbpg.engine.facts import NotKnown
@@ -40,7 +45,7 @@ def read_disk_space(runtime: Runtime) -> dict[str, tuple[int, int]]:
     """Return the size of the data and the free space, in bytes, by db host. Raises `HostError`."""
     paths = host_paths(runtime.context)
     names = runtime.context.db_names
-    fact = RoomFact(paths.data_mount, paths.pgdata)
+    fact = DirectorySpaceFact(paths.data_mount, paths.pgdata)
     facts = runtime.refresh_facts(dict.fromkeys(names, (fact,)))
     return {name: facts.require(fact, name) for name in names}
 

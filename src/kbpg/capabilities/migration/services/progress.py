@@ -24,13 +24,13 @@ from kbpg.services.sql_facts import RowsFact
 class ImportProgress:
     """`copied` is the size of the staging database in bytes, and `indexing` whether indexes are being built.
 
-    `silent_for` is the seconds since the source sent a message; None while the subscription is not connected.
+    `last_message_age` is the seconds since the source sent a message; None while the subscription is not connected.
     """
 
     copied: int
     indexing: bool
     running: bool
-    silent_for: float | None
+    last_message_age: float | None
 
 
 @dataclass(frozen=True)
@@ -74,7 +74,7 @@ def _megabytes(size: int) -> str:
 def import_problem(state: Import, found: ImportProgress) -> str:
     """Return why the import makes no progress, or ""."""
     if state.phase == FOLLOWING and not state.offline:
-        return "" if found.silent_for is not None else "the subscription is not receiving changes"
+        return "" if found.last_message_age is not None else "the subscription is not receiving changes"
     return "" if found.running else f"kbpg import was interrupted while {state.phase}"
 
 
@@ -88,7 +88,7 @@ def describe_import(state: Import, found: ImportProgress | None) -> str:
             f"{_megabytes(state.size)}"
         )
     elif found and state.phase == FOLLOWING and not state.offline:
-        doing = f"following, last message {found.silent_for:.0f} s ago"
+        doing = f"following, last message {found.last_message_age:.0f} s ago"
     return f"import of {state.source_name}: {doing}"
 
 

@@ -77,10 +77,10 @@ def check_data_directory(subject: PreflightSubject) -> PreflightProblem | None:
             why,
             f"set versions.postgresql: {seen.version}; to change the major version of the data, run kbpg upgrade",
         )
-    looks = inspection_commands(seen, inventory.images.pgvector)
+    commands = inspection_commands(seen, inventory.images.pgvector)
     detail = (
-        ("to inspect it without changing it, run on the host:", *(f"  {line}" for line in looks))
-        if looks
+        ("to inspect it without changing it, run on the host:", *(f"  {line}" for line in commands))
+        if commands
         else ()
     )
     leave = "kbpg will not touch this data: move it elsewhere, or choose another cluster.base_dir"
@@ -100,10 +100,10 @@ def check_data_directory(subject: PreflightSubject) -> PreflightProblem | None:
         return PreflightProblem(why, hint, detail)
     if not (subject.context and has_unrecorded_data(inventory, subject.facts, subject.host.name)):
         return PreflightProblem(why, leave, detail)
-    proof = AdoptionCheck(subject.context, subject.facts)
-    if not (proof.has_primary or subject.adopting):
+    check = AdoptionCheck(subject.context, subject.facts)
+    if not (check.has_primary or subject.adopting):
         return PreflightProblem(why, leave, detail)
-    if doubts := proof.find_obstacles(subject.host.name):
+    if doubts := check.find_obstacles(subject.host.name):
         hint = f"{leave}; or fix what prevents its adoption (docs/adopting.md)"
         return PreflightProblem(
             why, hint, ("the cluster cannot be adopted:", *(f"  {line}" for line in doubts), *detail)

@@ -15,11 +15,11 @@ def excessive_clock_skew(here: str, offsets: Mapping[str, ClockOffset], limit: f
     """
     mine = offsets[here]
     median = statistics.median(each.seconds for each in offsets.values())
-    away = mine.seconds - median
+    offset = mine.seconds - median
     for other in offsets.values():
         certain = abs(mine.seconds - other.seconds) - mine.uncertainty - other.uncertainty
-        if certain > limit and abs(away) >= abs(other.seconds - median) - 1e-9:
-            return away
+        if certain > limit and abs(offset) >= abs(other.seconds - median) - 1e-9:
+            return offset
     return None
 
 
@@ -112,11 +112,11 @@ def check_time_service(subject: PreflightSubject) -> PreflightProblem | None:
 def check_clock_skew(subject: PreflightSubject) -> PreflightProblem | None:
     subject.get_fact(ClockFact())
     limit = subject.inventory.prepare.max_clock_skew
-    away = excessive_clock_skew(subject.host.name, subject.get_fact_by_host(ClockFact()), limit)
-    if away is None:
+    offset = excessive_clock_skew(subject.host.name, subject.get_fact_by_host(ClockFact()), limit)
+    if offset is None:
         return None
     return PreflightProblem(
-        f"{abs(away):.3f} s {'ahead of' if away > 0 else 'behind'} the other hosts, at most {limit:g} s is allowed",
+        f"{abs(offset):.3f} s {'ahead of' if offset > 0 else 'behind'} the other hosts, at most {limit:g} s is allowed",
         "on the host: `chronyc tracking`, `chronyc makestep`; recovery targets and logs depend on the clock",
     )
 
