@@ -5,6 +5,7 @@ the table below and the capabilities' entries alone.
 """
 
 import importlib
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Any
 
@@ -135,6 +136,13 @@ def help_sections(capabilities: Capabilities) -> HelpSections:
     return {"Daily work": {name: daily[name] for name in DAILY_COMMANDS}, **others}
 
 
+def _summarize_subcommands(group: Any) -> None:
+    """List each subcommand with the first sentence of its help. Typer would cut it off at the end of the line."""
+    for command in getattr(group, "commands", {}).values():
+        command.short_help = re.split(r"(?<=\.)\s", command.help, maxsplit=1)[0]
+        _summarize_subcommands(command)
+
+
 class _LazyCommands(Mapping[str, Any]):
     """The commands by name, each imported on first lookup."""
 
@@ -149,6 +157,7 @@ class _LazyCommands(Mapping[str, Any]):
             command = group.commands.get(name, group)  # a group is a module's whole `app`
             command.name = name
             enforce_declarations(command, name)
+            _summarize_subcommands(command)
             self._loaded[name] = add_global_options_recursively(command, name)
         return self._loaded[name]
 

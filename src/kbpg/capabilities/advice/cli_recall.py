@@ -35,7 +35,7 @@ def recall(
     ctx: typer.Context,
     index: Annotated[
         str | None,
-        typer.Argument(metavar="[INDEX]", help="The vector index, unless the database has only one."),
+        typer.Argument(metavar="INDEX", help="The vector index, unless the database has only one."),
     ] = None,
     database: Annotated[
         str | None,

@@ -69,7 +69,9 @@ Until = Annotated[
 Hosts = Annotated[
     list[str] | None, typer.Option("--host", metavar="HOST[,HOST]", help="Only these nodes; may be repeated.")
 ]
-Limit = Annotated[int, typer.Option("--last", "-n", min=1, max=1000, help="Number of statements to show.")]
+Limit = Annotated[
+    int, typer.Option("--last", "-n", metavar="N", min=1, max=1000, help="Number of statements to show.")
+]
 Internal = Annotated[
     bool, typer.Option("--all", help="Include the statements of kbpg, Patroni, PgBouncer and the exporters.")
 ]

@@ -68,7 +68,7 @@ def watch(
         bool, typer.Option("--once", help="Run the checks once and exit, for cron or a systemd timer.")
     ] = False,
 ) -> None:
-    """Run the checks of diagnose every `monitoring.check_every`, and export the findings as metrics.
+    """Run the checks of diagnose every monitoring.check_every, and export the findings as metrics.
 
     The exporters on the proxies serve them. Ctrl-C stops it. Exit code 1 if no proxy accepted the metrics.
     """

@@ -187,7 +187,9 @@ def list_(ctx: typer.Context) -> None:
 def add(
     ctx: typer.Context,
     keys: Annotated[list[str], typer.Argument(metavar="KEY", help=_KEY_HELP)],
-    name: Annotated[str, typer.Option("--name", help="The member's name. Default: the key's comment.")] = "",
+    name: Annotated[
+        str, typer.Option("--name", metavar="NAME", help="The member's name. Default: the key's comment.")
+    ] = "",
 ) -> None:
     """Add members, and re-encrypt every file."""
     directory = _open_directory(ctx.obj, encrypted=True)

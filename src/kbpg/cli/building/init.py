@@ -57,7 +57,9 @@ def init(
     ] = None,
     user: Annotated[
         str | None,
-        typer.Option("--user", metavar="USER", help="The SSH user.  [default: as ssh does]"),
+        typer.Option(
+            "--user", metavar="USER", help="The SSH user.  [default: from ~/.ssh/config, else root]"
+        ),
     ] = None,
     load_balancer: Annotated[
         str | None,
@@ -205,7 +207,7 @@ QUESTIONS = (
         partial(parse_hosts, prefix=_HOST_NAME_PREFIXES["proxies"]),
         "HAProxy and PgBouncer run on the db hosts, or on two others: proxy1=192.0.2.21 proxy2=192.0.2.22",
     ),
-    Question("user", "SSH user [ssh's default]", str),
+    Question("user", "SSH user [from ~/.ssh/config, else root]", str),
     Question(
         "load_balancer",
         "load balancer in front of the proxies, address or name [none]",

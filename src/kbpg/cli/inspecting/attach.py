@@ -117,7 +117,7 @@ def psql(
         typer.Option("--command", "-c", metavar="SQL", help="Run this command and exit; may be repeated."),
     ] = None,
     arguments: Annotated[
-        list[str] | None, typer.Argument(metavar="[-- ARGS]", help="Passed to psql unchanged.")
+        list[str] | None, typer.Argument(metavar="-- ARGS", help="Passed to psql unchanged.")
     ] = None,
 ) -> None:
     """Open psql on the primary, as the superuser, in the application's database.

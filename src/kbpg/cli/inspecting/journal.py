@@ -9,7 +9,7 @@ import typer
 
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
-from kbpg.cli.options import command_group, split_host_names
+from kbpg.cli.options import command_with_subcommands, split_host_names
 from kbpg.cli.output import format_count, format_table, shorten_command
 from kbpg.common.errors import KbpgError, UsageError
 from kbpg.engine import journal
@@ -206,10 +206,7 @@ def _format_iso_time(time: datetime) -> str:
 # --- Commands ---
 
 
-app = command_group(
-    "Show the history of kbpg runs: who ran what, and the result. No host is contacted.",
-    no_args_is_help=False,
-)
+app = command_with_subcommands()
 
 DEFAULT_RUN_COUNT = 20
 
@@ -220,7 +217,7 @@ Hosts = Annotated[
 Changes = Annotated[bool, typer.Option("--changes", help="Only commands that may have changed something.")]
 
 
-@app.callback(invoke_without_command=True)
+@app.callback()
 @declares(NO_SESSION)
 def list_runs(
     ctx: typer.Context,
@@ -230,7 +227,7 @@ def list_runs(
     host: Hosts = None,
     changes: Changes = False,
 ) -> None:
-    """List kbpg's runs, newest first; `journal show` prints the commands of one.
+    """Show the history of kbpg runs, newest first: who ran what, and the result. No host is contacted.
 
     The changes column counts the commands that may have changed something.
     """

@@ -35,7 +35,7 @@ NEXT_WINDOW_WARNING = (
     "warning: the next maintenance window installs the newer packages again; "
     "to prevent that, remove images from maintenance.tasks and run kbpg apply-all"
 )
-File = Annotated[Path, typer.Argument(metavar="FILE", dir_okay=False)]
+File = Annotated[Path, typer.Argument(metavar="FILE", dir_okay=False, help="The archive of the images.")]
 
 SET_REVISION_NEEDS = Needs(
     Access.CONFIGURE, runs_despite={Situation.STANDBY_SITE}, effects={Effect.CREATES_ROLES}

@@ -49,7 +49,7 @@ def drill(
     names: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[DRILL...]",
+            metavar="DRILL",
             help="Drill names, or all, random, soak or workloads. Without any, the drills are listed.",
         ),
     ] = None,

@@ -22,7 +22,9 @@ from kbpg.inventory.majors import MAJOR_VERSIONS, format_choices
 
 app = command_group("Disposable hosts in containers on this machine, for trying kbpg.")
 
-Directory = Annotated[Path, typer.Option("--dir", help="The lab's directory.", file_okay=False)]
+Directory = Annotated[
+    Path, typer.Option("--dir", metavar="DIR", help="The lab's directory.", file_okay=False)
+]
 DEFAULT_DIRECTORY = Path(".lab")
 
 

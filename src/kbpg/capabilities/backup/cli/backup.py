@@ -15,7 +15,7 @@ from kbpg.capabilities.backup.services.agent import OnProgress
 from kbpg.capabilities.backup.services.job_progress import JobProgress
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
-from kbpg.cli.options import command_group
+from kbpg.cli.options import command_with_subcommands
 from kbpg.cli.output import format_count, format_table
 from kbpg.cli.session_setup import open_command
 from kbpg.common.errors import Exit
@@ -26,14 +26,14 @@ from kbpg.engine.needs import READ_REACHABLE_HOSTS, Access, Needs, Situation
 from kbpg.engine.options import Options
 from kbpg.on_host.backup.catalog import SeenBackup, format_time
 
-app = command_group("Take, list, check and expire backups.", no_args_is_help=False)
+app = command_with_subcommands()
 
 BACKUP_NEEDS = Needs(
     Access.OPERATE, runs_despite={Situation.UNREACHABLE_HOST, Situation.UPGRADE}, secrets=NODE_SECRETS
 )
 
 
-@app.callback(invoke_without_command=True)
+@app.callback()
 @declares(BACKUP_NEEDS)
 def backup(
     ctx: typer.Context,
@@ -41,7 +41,10 @@ def backup(
         bool, typer.Option("--full", help="Take a full backup instead of an incremental one.")
     ] = False,
 ) -> None:
-    """Take a backup now, in addition to the scheduled ones."""
+    """Take a backup now, in addition to the scheduled ones.
+
+    With a COMMAND, no backup is taken.
+    """
     if ctx.invoked_subcommand is None:
         raise typer.Exit(take_backup(ctx.obj, full=full))
 
