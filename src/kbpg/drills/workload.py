@@ -197,21 +197,17 @@ class Client:
         first = self._next
         self._next += self._rows
         self._warned = deciding = False
-        rows_by_outcome: tuple[float, int] = (0.0, 0)
+        returned: tuple[float, int] = (0.0, 0)
         try:
             if self._rows == 1:
                 deciding = True
-                rows_by_outcome = (
-                    connection.execute(INSERT_SQL, (self.number, first)).fetchone() or rows_by_outcome
-                )
+                returned = connection.execute(INSERT_SQL, (self.number, first)).fetchone() or returned
             else:
                 connection.execute("begin")
                 connection.execute(INSERT_SQL, (self.number, first))
                 if self.hold:
                     self._hold_transaction(connection, self.hold())
-                rows_by_outcome = (
-                    connection.execute(INSERT_SQL, (self.number, first + 1)).fetchone() or rows_by_outcome
-                )
+                returned = connection.execute(INSERT_SQL, (self.number, first + 1)).fetchone() or returned
                 deciding = True
                 connection.execute("commit")
         except CLIENT_ERRORS as error:
@@ -225,7 +221,7 @@ class Client:
             begun,
             first,
             AttemptOutcome.UNKNOWN if self._warned else AttemptOutcome.ACKNOWLEDGED,
-            told=rows_by_outcome,
+            returned=returned,
         )
         return True
 
@@ -257,7 +253,7 @@ class Client:
         first: int,
         outcome: AttemptOutcome,
         error: Exception | None = None,
-        rows_by_outcome: tuple[float, int] = (0.0, 0),
+        returned: tuple[float, int] = (0.0, 0),
     ) -> None:
         ended = self.clock()
         rows = self._rows if first else 0
@@ -271,7 +267,7 @@ class Client:
                 ended,
                 outcome,
                 text,
-                *rows_by_outcome,
+                *returned,
                 self._held,
                 self.proxy,
             )

@@ -230,9 +230,9 @@ def validate_settings(runtime: Runtime, assignments: Sequence[SettingChange]) ->
             [f"{e.name}: {READ_ONLY}" for e, _ in values if known[e.name].context == "internal"]
         )
         major = context.inventory.versions.postgresql
-        argv = {each.name: TrialFact(each.name, value, major) for each, value in values}
-        facts = runtime.refresh_facts({leader: tuple(argv.values())})
-        found = {name: facts.get(fact, leader) for name, fact in argv.items()}
+        trials = {each.name: TrialFact(each.name, value, major) for each, value in values}
+        facts = runtime.refresh_facts({leader: tuple(trials.values())})
+        found = {name: facts.get(fact, leader) for name, fact in trials.items()}
         raise_if_problems([f"{name}: {trial.refused}" for name, trial in found.items() if trial.refused])
         raise_if_problems(
             _check_preload_libraries(

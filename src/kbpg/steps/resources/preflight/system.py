@@ -115,8 +115,9 @@ def check_clock_skew(subject: PreflightSubject) -> PreflightProblem | None:
     offset = excessive_clock_skew(subject.host.name, subject.get_fact_by_host(ClockFact()), limit)
     if offset is None:
         return None
+    direction = "ahead of" if offset > 0 else "behind"
     return PreflightProblem(
-        f"{abs(offset):.3f} s {'ahead of' if offset > 0 else 'behind'} the other hosts, at most {limit:g} s is allowed",
+        f"{abs(offset):.3f} s {direction} the other hosts, at most {limit:g} s is allowed",
         "on the host: `chronyc tracking`, `chronyc makestep`; recovery targets and logs depend on the clock",
     )
 
