@@ -16,7 +16,6 @@ from kbpg.common.errors import Exit
 ROOT = Path(__file__).parents[3]
 PAGES = sorted({*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")} - {ROOT / "docs/findings.md"})
 """The list of findings is generated from remedies, which are checked in the source."""
-FORMER_SPELLINGS = "## Former spellings"
 
 ANYTHING = "…"
 """Stands for omitted words, and for an expression in an f-string."""
@@ -162,7 +161,7 @@ def mistakes_in_call(call):
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
 def test_commands_of_a_page(page):
-    assert list(mistakes_in_page(page.read_text().partition(FORMER_SPELLINGS)[0])) == []
+    assert list(mistakes_in_page(page.read_text())) == []
 
 
 @pytest.mark.slow
