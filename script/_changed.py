@@ -3,13 +3,12 @@
 import re
 import subprocess
 import sys
-import tomllib
 from collections import defaultdict
 from fnmatch import fnmatchcase
 from functools import cache
-from pathlib import Path
 
-ROOT = Path(__file__).parents[1]
+from script._shards import ROOT, contains, read_settings
+
 TEST_IMPORT = re.compile(r"^ *from (tests[\w.]*) import (\([^)]*|.*)", re.MULTILINE)
 LAB_FIXTURES = "tests/lab/conftest.py"
 
@@ -25,7 +24,8 @@ def expand_braces(pattern: str) -> list[str]:
 @cache
 def read_map() -> dict[str, list[str]]:
     """Return the shards for each pattern."""
-    tables = tomllib.loads((ROOT / "script/shards.toml").read_text())
+    tables = read_settings()
+    del tables["parts"]
     return {
         pattern: shards.split()
         for prefix, table in tables.items()
@@ -66,7 +66,7 @@ def select_shards(file: str, shards: list[str]) -> set[str]:
         if mapped is None or affected == LAB_FIXTURES:
             return set(shards)
         selected |= mapped
-        selected |= {each for each in shards if affected.startswith((f"tests/{each}/", f"tests/lab/{each}/"))}
+        selected |= {each for each in shards if contains(each, affected)}
     return selected
 
 

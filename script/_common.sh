@@ -38,6 +38,9 @@ find_python() {
     die "Python 3.15 or newer was not found" "install it, for example with: uv python install 3.15"
 }
 
+# Print the lab's shards, or the test files of the one named.
+lab_shards() { shards_python=$(find_python) && "$shards_python" -m script._shards "$@"; }
+
 # Create .venv and install the packages that LOCK pins, unless they are already installed.
 make_venv() {
     lock=$1

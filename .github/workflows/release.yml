@@ -18,6 +18,9 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v7
+        with:
+          python-version-file: .python-version
       - id: list
         run: |
           shards=$(script/test --shards)

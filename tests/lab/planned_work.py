@@ -137,7 +137,7 @@ MOVES = (
 """Work that moves data, hosts, the consensus store or the version. It is slow, so it has its own shards."""
 PLANNED_WORK = RESTARTS + MOVES
 TESTED_ELSEWHERE = {
-    "credentials resume-rotation": "a refusal halfway prints it: tests/lab/long_transactions_halfway",
+    "credentials resume-rotation": "a refusal halfway prints it: tests/lab/transactions/test_halfway.py",
     "diagnose repair": "it runs the steps, as apply-all does",
     "upgrade prepare": "it is the first part of upgrade",
     "site switchover": "it needs two sites: tests/lab/two_sites",

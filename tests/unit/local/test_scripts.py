@@ -262,6 +262,7 @@ def checkout(machine: Machine) -> Machine:
     stubs = "make_venv() { :; }; need_docker() { :; }; need_test_programs() { :; }; need_postgresql() { :; }"
     stubs += "; need_minio() { :; }; need_etcd() { :; }; need_gate_programs() { :; }"
     stubs += "; install_wheel() { :; }"
+    stubs += f'; lab_shards() {{ {sys.executable} -S {ROOT}/script/_shards.py "$@"; }}'
     (script / "_common.sh").write_text(f"{COMMON.read_text()}\n{stubs}\n")
     (script / "lint").symlink_to("../bin/lint")
     (machine.directory / ".venv").symlink_to(".")
@@ -284,8 +285,9 @@ def script_test(checkout: Machine, arguments: str, lab: str = "") -> CommandResu
 def test_every_lab_test_is_in_the_gate_or_in_a_named_suite(checkout: Machine) -> None:
     ran = script_test(checkout, "release")
     selected = {word for line in ran.called for word in line.split() if word.startswith("tests/lab/")}
-    existing = {str(path.parent.relative_to(ROOT)) for path in ROOT.glob("tests/lab/**/test_*.py")}
-    assert (ran.code, existing - selected) == (0, {"tests/lab/soak", "tests/lab/benchmarks"})
+    existing = {str(path.relative_to(ROOT)) for path in ROOT.glob("tests/lab/**/test_*.py")}
+    others = {file.rpartition("/")[0] for file in existing - selected} - selected
+    assert (ran.code, others) == (0, {"tests/lab/soak", "tests/lab/benchmarks"})
 
 
 def test_an_unknown_suite_starts_nothing(checkout: Machine) -> None:
@@ -304,7 +306,7 @@ def test_the_quick_tier_needs_no_lab_no_lint_and_no_other_programs(checkout: Mac
 def test_arguments_go_to_pytest_and_a_given_lab_keeps_running(checkout: Machine) -> None:
     ran = script_test(checkout, "journey -k backup", lab="mine")
     assert ran.code == 0
-    assert ran.called[-2].endswith("tests/lab/journey -k backup")
+    assert ran.called[-2].endswith("tests/lab/journey/test_repository_inventory.py -k backup")
     assert not [line for line in ran.called if line.startswith("kbpg lab")]
 
 
@@ -395,10 +397,10 @@ def test_only_resume_keeps_earlier_results(checkout: Machine) -> None:
 
 @pytest.mark.parametrize(("arguments", "base"), [("changed -x", "main"), ("changed HEAD~2 -x", "HEAD~2")])
 def test_changed_runs_the_selected_shards(checkout: Machine, arguments: str, base: str) -> None:
-    checkout.has("python3", f'[ "$2" != "{base}" ] || echo tls')
+    checkout.has("python3", f'[ "$3" != "{base}" ] || echo unattended')
     ran = script_test(checkout, arguments)
     assert [line.split()[-2:] for line in ran.called if line.startswith("pytest")] == [
-        ["tests/lab/tls", "-x"]
+        ["tests/lab/unattended/test_window.py", "-x"]
     ]
 
 
