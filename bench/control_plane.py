@@ -71,7 +71,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as baseline:
         extract_release(options.baseline, Path(baseline))
         for _ in range(options.rounds):
-            lab = snapshots.empty_hosts(LAB, "monitored")
+            lab = snapshots.empty_hosts(LAB, "monitored-16")
             lab.unset("query_history")  # unknown to the baseline
             use_base_image_with_ca_bundle(lab)
             earlier = measure(Path(baseline), lab)

@@ -7,9 +7,10 @@ from kbpg.credentials.file import complete_credentials
 from kbpg.credentials.file import load as load_credentials
 from kbpg.drills.lab.lab import running_addresses
 from kbpg.inventory.load import load
+from kbpg.inventory.majors import NEW_CLUSTER_MAJOR
 from kbpg.services.layout import patroni_image_name
 
-IMAGE = patroni_image_name(16)
+IMAGE = patroni_image_name(NEW_CLUSTER_MAJOR)
 """It has pgbench, and is on this machine after an apply-all."""
 PATIENCE = 120
 """Seconds a run may take longer than it was asked to, until it is ended."""

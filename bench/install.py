@@ -24,7 +24,7 @@ from pathlib import Path
 
 KBPG = str(Path(sys.executable).with_name("kbpg"))
 HOSTS = ("db-master-01", "db-slave-01", "db-slave-02", "haproxy-01", "haproxy-02")
-IMAGES = "patroni-pg16-raft:latest kbpg-haproxy:latest kbpg-pgbouncer:latest"
+IMAGES = "patroni-pg18-raft:latest kbpg-haproxy:latest kbpg-pgbouncer:latest"
 # As on a user's machine, where kbpg's bytecode is there: without this a measured process may compile all it imports
 ENVIRONMENT = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
 WIPE = "docker ps -aq | xargs -r docker rm -f >/dev/null; rm -rf /opt/keybuzz"

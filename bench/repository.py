@@ -159,7 +159,7 @@ def main() -> int:
     parser.add_argument("--megabytes", type=int, default=1024, help="the size of the database")
     parser.add_argument("--processes", type=int, nargs="+", default=PROCESS_COUNTS, help="to try by hand")
     options = parser.parse_args()
-    lab = snapshots.empty_hosts(LAB)
+    lab = snapshots.empty_hosts(LAB, "default-16")
     install_baseline(lab, options.baseline)
     with delayed(lab, [PRIMARY], [s3.HOST], LATENCY):
         earlier = measure_archiving(lab, f"by {options.baseline}")

@@ -8,6 +8,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 LAB = "tests/lab"
 OUTSIDE_THE_GATE = {"soak", "benchmarks"}
+ON_KEYBUZZ = {"backup-keybuzz", "failover-keybuzz", "journey-keybuzz"}
+"""These repeat the shard of their directory on the KeyBuzz system."""
 
 
 def read_settings() -> dict[str, dict[str, str]]:
@@ -30,13 +32,14 @@ def read_parts() -> dict[str, str]:
 
 def lab_shards() -> list[str]:
     directories = {path.parent.name for path in ROOT.glob(f"{LAB}/*/test_*.py")}
-    return sorted((directories - OUTSIDE_THE_GATE) | set(read_parts().values()))
+    return sorted((directories - OUTSIDE_THE_GATE) | set(read_parts().values()) | ON_KEYBUZZ)
 
 
 def contains(shard: str, file: str) -> bool:
     """A file that is no test, such as conftest.py, belongs to every part of its directory."""
     if not file.startswith((f"tests/{shard}/", f"{directory_of(shard)}/")):
         return False
+    shard = shard.removesuffix("-keybuzz")
     is_test = Path(file).name.startswith("test_")
     return not is_test or read_parts().get(file, shard.partition("-")[0]) == shard
 

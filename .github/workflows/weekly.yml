@@ -12,7 +12,7 @@ permissions:
 
 env:
   # tests/unit/local/test_workflows.py compares these with the images of a new inventory.
-  PUBLIC_IMAGES: debian:trixie-slim python:3.12-slim-trixie pgvector/pgvector:0.8.7-pg16-trixie
+  PUBLIC_IMAGES: debian:trixie-slim python:3.15-slim-trixie pgvector/pgvector:0.8.7-pg18-trixie
 
 jobs:
   journey:

@@ -7,7 +7,7 @@ import pytest
 from tests.lab import snapshots
 from tests.lab.harness import Lab
 
-LAB_CONSENSUS = os.environ.get("KBPG_LAB_CONSENSUS", "etcd")
+LAB_CONSENSUS = "raft" if snapshots.ON_KEYBUZZ else os.environ.get("KBPG_LAB_CONSENSUS", "etcd")
 TIMEOUT = 1800
 """Seconds until a test counts as hung. On slow cores, installing a layout alone takes several minutes."""
 REUSABLE = pytest.StashKey[str | None]()
@@ -18,7 +18,9 @@ def layout_of(item):
     """`etcd` differs from `default` only in a lab that was started with Raft."""
     marker = item.get_closest_marker("layout")
     layout = marker.args[0] if marker else "default"
-    return "default" if layout == "etcd" == LAB_CONSENSUS else layout
+    if layout == "etcd" == LAB_CONSENSUS:
+        layout = "default"
+    return layout + snapshots.ON_16 if item.get_closest_marker("postgresql_16") else layout
 
 
 def pytest_itemcollected(item):

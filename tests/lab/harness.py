@@ -23,8 +23,9 @@ from pytest_socket import socket_allow_hosts
 from tests.conftest import LOOPBACK
 
 from kbpg.drills.lab.lab import status
-from kbpg.drills.lab.standin import local_name, stand_in_name
-from kbpg.drills.lab.standin_postgresql import CURRENT_PGVECTOR, pgvector_tag
+from kbpg.drills.lab.standin import local_name, python_tag, stand_in_name
+from kbpg.drills.lab.standin_postgresql import pgvector_tag
+from kbpg.inventory.services import Versions
 from kbpg.services.saved_logs import RETIRED_PREFIX
 
 KBPG = [str(Path(sys.executable).with_name("kbpg"))]
@@ -60,20 +61,28 @@ def host_addresses(directory: Path) -> dict[str, str]:
     return {**found, VIRTUAL: f"{found[HOSTS[0]].rpartition('.')[0]}.{VIRTUAL_NUMBER}"}
 
 
-def public_pgvector_image(settings):
-    versions = settings.get("versions") or {}
-    return pgvector_tag(versions.get("postgresql", 16), versions.get("pgvector", CURRENT_PGVECTOR))
+def versions_of(settings):
+    given = settings.get("versions") or {}
+    return Versions(**{key: given[key] for key in ("postgresql", "pgvector", "python") if key in given})
 
 
-def select_pgvector_image(settings, before):
+def public_images(settings):
+    versions = versions_of(settings)
+    return {
+        "pgvector": pgvector_tag(versions.postgresql, versions.pgvector),
+        "python": python_tag(versions.python),
+    }
+
+
+def select_images(settings, before):
     """A stand-in in `build.images` does not follow `versions` by itself. A test's own base image stays."""
-    public = public_pgvector_image(settings)
-    images = (settings.get("build") or {}).get("images") or {}
-    if public == before or images.get("pgvector") not in (None, stand_in_name(before)):
-        return
-    images.pop("pgvector", None)
-    if local_name(public) != public:
-        settings["build"]["images"] = images | {"pgvector": local_name(public)}
+    for key, public in public_images(settings).items():
+        images = (settings.get("build") or {}).get("images") or {}
+        if public == before[key] or images.get(key) not in (None, stand_in_name(before[key])):
+            continue
+        images.pop(key, None)
+        if local_name(public) != public:
+            settings["build"]["images"] = images | {key: local_name(public)}
 
 
 class Lab:
@@ -98,11 +107,11 @@ class Lab:
 
     @property
     def pgvector(self) -> str:
-        return str((self.settings.get("versions") or {}).get("pgvector", CURRENT_PGVECTOR))
+        return versions_of(self.settings).pgvector
 
     @property
     def major(self) -> int:
-        return int((self.settings.get("versions") or {}).get("postgresql", 16))
+        return versions_of(self.settings).postgresql
 
     # --- kbpg ---------------------------------------------------------------------------------------
 
@@ -132,9 +141,9 @@ class Lab:
     def edited(self, path: Path, change: Callable[[dict[str, Any]], None]) -> Path:
         """Write a modified copy of the inventory. Put it next to the original, so that relative paths still work."""
         settings = yaml.safe_load(self.inventory.read_text())
-        before = public_pgvector_image(settings)
+        before = public_images(settings)
         change(settings)
-        select_pgvector_image(settings, before)
+        select_images(settings, before)
         path.write_text(yaml.safe_dump(settings, sort_keys=False))
         return path
 

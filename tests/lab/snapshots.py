@@ -6,6 +6,7 @@ valid only for the source that installed it.
 
 import functools
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -19,9 +20,15 @@ from tests.lab.harness import DB, HOSTS, PROXIES, Lab
 from tests.plugins.results import fingerprint
 
 from kbpg.drills.lab.docker import inspect
+from kbpg.drills.lab.images import ensure_base_images
+from kbpg.inventory.services import Versions
 
 BACKUP = {"repositories": [{"type": "host"}], "restore_test_every": 0}
 TABLESPACES = "/srv/tablespaces"
+ON_KEYBUZZ = bool(os.environ.get("KBPG_LAB_KEYBUZZ"))
+"""Whether every layout starts from the versions and the consensus store of the repository's inventory."""
+ON_16 = "-16"
+"""The suffix of a layout that has the versions of an inventory without these keys: PostgreSQL 16 and Python 3.12."""
 
 
 def without_optional_services(settings):
@@ -38,6 +45,12 @@ def with_test_settings(lab):
     lab.set("cluster", protect=True, failsafe_mode=True)
     lab.set("haproxy", balance="source")
     lab.set("build", patch_patroni="auto")
+
+
+def with_default_versions(settings):
+    defaults = Versions()
+    pgvector = ensure_base_images(print, defaults.postgresql, python=defaults.python)
+    settings["versions"] = {"pgvector": pgvector}
 
 
 def with_default_access(settings):
@@ -185,7 +198,11 @@ def empty_hosts(directory, layout="default", reset=reboot):
     lab.everywhere(f"rm -rf /srv/*; install -d -o 999 -g 999 -m 700 {TABLESPACES}")
     lab.edited(lab.inventory, without_optional_services)
     with_test_settings(lab)
-    LAYOUTS[layout](lab)
+    if ON_KEYBUZZ or layout.endswith(ON_16):
+        lab.edited(lab.inventory, with_default_versions)
+    if ON_KEYBUZZ:
+        lab.edit(consensus="raft")
+    LAYOUTS[layout.removesuffix(ON_16)](lab)
     return lab
 
 
@@ -224,6 +241,8 @@ def wait_until_ready(lab):
 class Snapshot:
     def __init__(self, lab, layout):
         self._lab = lab
+        if ON_KEYBUZZ:
+            layout += "-keybuzz"
         self._directory = snapshot_directory(lab.directory) / layout
         self._archive = f"/var/lib/docker/snapshot-{layout}.tar.zst"
         source = fingerprint(Path(__file__).parents[2], "src", "templates", "tests/lab/snapshots.py")

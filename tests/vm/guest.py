@@ -24,6 +24,7 @@ from kbpg.drills.lab.images import ensure_base_images
 from kbpg.drills.lab.lab import SSH_KEY_FILE, ensure_ssh_key
 from kbpg.drills.lab.standin import DEBIAN, local_name
 from kbpg.drills.lab.standin_postgresql import PORTABLE_PGVECTOR, pgvector_tag
+from kbpg.inventory.majors import NEW_CLUSTER_MAJOR
 
 IMAGE = "kbpg-lab-vm"
 CONTAINER = f"{PREFIX}vm"
@@ -33,7 +34,7 @@ BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
 BASE = "/opt/keybuzz"
 GUEST_PGVECTOR = PORTABLE_PGVECTOR
 """The stand-in for the current version needs AVX-512, which QEMU does not emulate."""
-GUEST_PGVECTOR_IMAGE = pgvector_tag(16, GUEST_PGVECTOR)
+GUEST_PGVECTOR_IMAGE = pgvector_tag(NEW_CLUSTER_MAJOR, GUEST_PGVECTOR)
 OWN_NETWORK = "kbpg-single-host"
 
 

@@ -72,6 +72,9 @@ _PG19 = replace(
 )
 MAJOR_VERSIONS = {each.number: each for each in (_PG16, _PG17, _PG18, _PG19)}
 """Oldest first."""
+NEW_CLUSTER_MAJOR = _PG18.number
+NEW_CLUSTER_PYTHON = "3.15"
+"""What `kbpg init` and the lab write. An inventory without these keys keeps the older defaults of `Versions`."""
 
 
 def format_choices(choices: Iterable[int | str]) -> str:

@@ -14,6 +14,7 @@ from kbpg.inventory.consensus import NewConsensus
 from kbpg.inventory.document import InventoryProblem
 from kbpg.inventory.edit import remove_key, set_string_value, set_value, to_yaml_string
 from kbpg.inventory.load import parse_and_validate
+from kbpg.inventory.majors import NEW_CLUSTER_MAJOR, NEW_CLUSTER_PYTHON
 
 COMBINED_POSTGRESQL_PORT = 5434
 """PostgreSQL's port on a host whose HAProxy has 5432 and 5433."""
@@ -179,6 +180,8 @@ def render_inventory(answers: Answers) -> str:
             else remove_key(text, _ANSWER_PATHS[name])
         )
     text = set_value(text, ("consensus",), answers.consensus.value)
+    text = set_value(text, ("versions", "postgresql"), str(NEW_CLUSTER_MAJOR))
+    text = set_string_value(text, ("versions", "python"), NEW_CLUSTER_PYTHON)
     text = set_value(text, ("pgbouncer", "superuser_access"), "false")  # only KeyBuzz needs it
     for place, setting in answers.implied_settings.items():
         text = set_value(text, place, str(setting))

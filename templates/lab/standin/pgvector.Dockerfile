@@ -15,14 +15,8 @@ RUN set -e; \
     archive=$(apt-get indextargets --format '$(REPO_URI)' 'Codename: trixie' | head -n 1); \
     /usr/lib/apt/apt-helper -o APT::Sandbox::User=root download-file \
       "${archive}pool/main/p/pgvector/${PGVECTOR_FILE}" download "SHA256:${PGVECTOR_SHA256}"; \
-    prefix=/usr/lib/postgresql/${MAJOR}; \
-    case ${PGVECTOR_FILE} in \
-      *.deb) dpkg-deb --extract download .; \
-        cp .$prefix/lib/vector.so $prefix/lib/; \
-        cp usr/share/postgresql/${MAJOR}/extension/* $prefix/share/extension/ ;; \
-      *) tar -xzf download --strip-components=1; \
-        make -j "$(nproc)" install PG_CONFIG=$prefix/bin/pg_config CC=gcc OPTFLAGS= LDFLAGS= with_llvm=no ;; \
-    esac
+    tar -xzf download --strip-components=1; \
+    make -j "$(nproc)" install PG_CONFIG=/usr/lib/postgresql/${MAJOR}/bin/pg_config CC=gcc OPTFLAGS= LDFLAGS= with_llvm=no
 ARG HYPOPG_VERSION
 ARG HYPOPG_SHA256
 WORKDIR /tmp/hypopg

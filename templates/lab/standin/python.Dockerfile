@@ -1,4 +1,4 @@
-# Stand-in for python:3.12-slim-trixie: a CPython 3.12 found on the machine, on Debian's libraries.
+# Stand-in for python:*-slim-trixie: a CPython found on the machine, on Debian's libraries.
 FROM debian:trixie-slim
 ENV PATH=/usr/local/bin:/usr/local/sbin:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8
 RUN apt-get update \
@@ -8,7 +8,7 @@ RUN apt-get update \
  && rm -rf /var/lib/apt/lists/*
 COPY python/ /usr/local/
 RUN ldconfig \
- && python3 -c "import bz2, ctypes, hashlib, lzma, readline, sqlite3, ssl, uuid, zlib" \
+ && python3 -c "import bz2, ctypes, decimal, hashlib, lzma, pyexpat, readline, sqlite3, ssl, uuid, zlib" \
  && pip --version \
  && find /usr/local -depth -name __pycache__ -exec rm -rf {} +
 CMD ["python3"]

@@ -7,6 +7,8 @@ from tests.lab.harness import DB, PROXIES, killed_on_exit
 from tests.lab.load import writing
 from tests.lab.watching import watching
 
+pytestmark = pytest.mark.postgresql_16
+
 
 @pytest.mark.layout("raft")
 def test_killed_adoption_is_finished_without_losing_a_row(cluster):

@@ -5,11 +5,14 @@ import subprocess
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
 import yaml
 from tests.lab import by_hand
 from tests.lab.commands import assert_no_secrets, credentials_file, passwords, run
 from tests.lab.harness import DB, ENVIRONMENT
 from tests.lab.load import writing
+
+pytestmark = pytest.mark.postgresql_16
 
 ROOT = Path(__file__).parents[3]
 SCRIPT = ROOT / "templates/adoption/prepare.sh"

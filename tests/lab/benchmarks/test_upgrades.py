@@ -10,7 +10,7 @@ from tests.lab.migration import writing
 
 from upgrade import fill
 
-pytestmark = pytest.mark.benchmark
+pytestmark = [pytest.mark.benchmark, pytest.mark.postgresql_16]
 
 UPGRADE = ("upgrade", "--to", "18")
 

@@ -2,6 +2,7 @@
 
 import re
 
+import pytest
 from tests.lab.dead_ends.test_hardest_paths import replace_with_empty_server
 from tests.lab.every_node import writing_directly
 from tests.lab.faults import primary_and_replicas, psql
@@ -13,6 +14,8 @@ from tests.lab.snapshots import with_raft
 
 from kbpg.drills.lab.images import ensure_base_images
 from kbpg.services.layout import RAFT_VOTER
+
+pytestmark = pytest.mark.postgresql_16
 
 REBUILD = "kbpg consensus rebuild"
 NEW_ORDER = "insert into orders default values returning id"

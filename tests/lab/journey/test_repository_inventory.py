@@ -1,9 +1,12 @@
 """The repository's inventory.yaml, with Raft, is installed and fails over. `script/test` runs this."""
 
+import pytest
 import yaml
 from tests.lab.load import writing
 
 from kbpg.inventory.template import template_path
+
+pytestmark = pytest.mark.postgresql_16
 
 
 def on_lab_hosts(settings):

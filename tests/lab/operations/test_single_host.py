@@ -31,6 +31,7 @@ def test_backups_are_turned_on_and_a_restore_is_undone(cluster):
     assert data_directories(cluster).split() == ["pgdata"]
 
 
+@pytest.mark.postgresql_16
 def test_undone_upgrade_keeps_the_data_of_both_versions(cluster):
     ensure_base_images(print, 18, cluster.pgvector)
     cluster.edit(query_history={})

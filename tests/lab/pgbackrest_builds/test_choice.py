@@ -11,6 +11,7 @@ from kbpg.drills.lab.images import PYTHON, choose_pgvector, configured_ca_bundle
 from kbpg.drills.lab.standin import local_name
 from kbpg.drills.lab.standin_postgresql import pgvector_tag
 from kbpg.engine.transport.controller import LocalHost
+from kbpg.inventory.majors import NEW_CLUSTER_MAJOR, NEW_CLUSTER_PYTHON
 from kbpg.services.docker import LABEL_INPUTS
 from kbpg.services.pgbackrest_version import Installed
 from kbpg.steps.images import checked_patroni_image
@@ -28,7 +29,7 @@ IMAGE, BASE = "kbpg-choice-test:image", "kbpg-choice-test:base"
 
 @pytest.fixture(scope="module")
 def pgdg():
-    docker("tag", local_name(pgvector_tag(16, choose_pgvector(print))), BASE)
+    docker("tag", local_name(pgvector_tag(NEW_CLUSTER_MAJOR, choose_pgvector(print))), BASE)
     with future_pgdg(BASE) as source:
         yield source
     docker("rmi", IMAGE, BASE)
@@ -39,6 +40,7 @@ def image(request, *, running=None, revision="", pin="null", packages=""):
     bundle = configured_ca_bundle() or "null"
     settings = (
         f"backup: {{repositories: [{{type: host}}]}}\nversions: {{pgvector: {choose_pgvector(print)}, "
+        f"postgresql: {NEW_CLUSTER_MAJOR}, python: '{NEW_CLUSTER_PYTHON}', "
         f"pgbackrest: {pin}}}\nbuild: {{network: host, ca_bundle: {bundle}, "
         f"images: {{pgvector: '{BASE}', python: '{local_name(PYTHON)}'}}, "
         f"patch_patroni: auto, packages: [{packages}]}}\n"

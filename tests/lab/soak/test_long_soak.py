@@ -10,7 +10,7 @@ from tests.lab.soak_seeds import available_events, soak_command
 from kbpg.drills.lab.images import ensure_base_images
 from kbpg.drills.lab.standin_postgresql import PORTABLE_PGVECTOR
 
-pytestmark = pytest.mark.timeout(4200)
+pytestmark = [pytest.mark.timeout(4200), pytest.mark.postgresql_16]
 
 RUNS = [
     pytest.param(seed, marks=pytest.mark.layout(layout), id=f"{layout}-{seed}")

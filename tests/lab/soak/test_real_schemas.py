@@ -27,6 +27,8 @@ from kbpg.drills.lab.images import ensure_base_images
 from kbpg.drills.lab.standin import local_name
 from kbpg.drills.lab.standin_postgresql import PG16_14, build_pgvector_image, pgvector_tag
 
+pytestmark = pytest.mark.postgresql_16
+
 UPGRADE = ("upgrade", "--to", "18")
 SUITE_IMAGE = "kbpg-regression:pg17"
 ADDED_BY_KBPG = re.compile(

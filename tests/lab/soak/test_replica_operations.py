@@ -11,6 +11,8 @@ from tests.lab.replicas import DELAYED, READER, query
 
 from kbpg.drills.lab.images import ensure_base_images
 
+pytestmark = pytest.mark.postgresql_16
+
 REPLICA = {"replica_only": True}
 ROLES = {READER: REPLICA, DELAYED: {"delay": "1h"}}
 

@@ -37,7 +37,7 @@ def pair(first, second):
 @pytest.fixture(scope="module")
 def installed_sites(lab):
     try:
-        install_first_site(first := snapshots.empty_hosts(lab.directory))
+        install_first_site(first := snapshots.empty_hosts(lab.directory, "default-16"))
         start_second_site(first)
         pair(*(both := open_sites(lab.directory)))
         yield both

@@ -10,6 +10,8 @@ from tests.lab.migration import SCHEMA, SOURCE_PASSWORD, TRACES, PlainServer, ve
 from tests.lab.releases import FORMAT_3, install_release, running_with
 from tests.lab.stalls import run_as_printed
 
+pytestmark = pytest.mark.postgresql_16
+
 UPGRADE = ("upgrade", "--to", "18")
 
 

@@ -16,6 +16,8 @@ from tests.lab.releases import (
 )
 from tests.lab.taking_over import assert_only_pgbouncers_restart_was_noticed, take_over
 
+pytestmark = pytest.mark.postgresql_16
+
 
 @pytest.fixture
 def bare(bare):

@@ -7,7 +7,7 @@ from tests.lab.releases import FORMAT_4, extract_release, running_with, use_base
 from tests.lab.site_loss import commits_only_in_the_archive
 from tests.lab.sites import describe_first_site, describe_second_site, open_sites
 
-pytestmark = pytest.mark.layout("raft")
+pytestmark = [pytest.mark.layout("raft"), pytest.mark.postgresql_16]
 
 
 def apply_with(release, site):

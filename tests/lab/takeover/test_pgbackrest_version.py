@@ -8,7 +8,7 @@ from tests.lab.taking_over import install_and_await_backup
 
 from kbpg.inventory.pgbackrest import OLDEST_CHOSEN, OLDEST_PINNED
 
-pytestmark = pytest.mark.layout("backup")
+pytestmark = [pytest.mark.layout("backup"), pytest.mark.postgresql_16]
 
 OLD, NEW = OLDEST_PINNED, OLDEST_CHOSEN
 

@@ -13,6 +13,8 @@ from tests.lab.traffic import mixed_traffic
 from kbpg.drills.workloads.impact import Impact
 from kbpg.inventory.template import template_path
 
+pytestmark = pytest.mark.postgresql_16
+
 
 @pytest.mark.parametrize(
     "store", [pytest.param(each, marks=pytest.mark.layout(each)) for each in ("etcd", "raft")]

@@ -6,6 +6,8 @@ from tests.lab.load import writing
 from tests.lab.releases import FORMAT_6, FORMAT_7, use_base_image_with_ca_bundle
 from tests.lab.taking_over import assert_only_pgbouncers_restart_was_noticed, install_and_await_backup
 
+pytestmark = pytest.mark.postgresql_16
+
 
 @pytest.mark.layout("monitored")
 @pytest.mark.parametrize("release", [FORMAT_6, FORMAT_7])

@@ -18,6 +18,8 @@ from tests.lab.taking_over import (
     take_over,
 )
 
+pytestmark = pytest.mark.postgresql_16
+
 
 @pytest.fixture
 def bare(bare):

@@ -5,6 +5,8 @@ from tests.lab import site_upgrade as steps
 from tests.lab.backups import BackupCluster, until
 from tests.lab.layouts import power
 
+pytestmark = pytest.mark.postgresql_16
+
 
 @pytest.fixture
 def bare(bare):

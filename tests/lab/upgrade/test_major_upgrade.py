@@ -12,7 +12,7 @@ from tests.lab.migration import SCHEMA, TRACES, version, writable_hosts, writing
 
 from kbpg.drills.lab.images import choose_pgvector, ensure_base_images
 
-pytestmark = pytest.mark.layout("backup")
+pytestmark = [pytest.mark.layout("backup"), pytest.mark.postgresql_16]
 
 UPGRADE = ("upgrade", "--to", "18")
 

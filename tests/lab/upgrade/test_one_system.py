@@ -1,7 +1,10 @@
 """Two sites and a delayed replica go through their usual changes, while clients write through both sites."""
 
+import pytest
 from tests.lab import shared_changes as changes
 from tests.lab import site_upgrade as upgrade
+
+pytestmark = pytest.mark.postgresql_16
 
 
 def test_no_row_is_lost_from_a_new_application_to_a_site_switchover(bare, tmp_path):

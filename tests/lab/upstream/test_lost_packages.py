@@ -14,7 +14,7 @@ from tests.lab.windows import open_window
 
 from kbpg.inventory.load import load
 
-pytestmark = pytest.mark.layout("backup")
+pytestmark = [pytest.mark.layout("backup"), pytest.mark.postgresql_16]
 
 RUN = ("maintenance", "run", "--now")
 

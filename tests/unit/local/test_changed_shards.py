@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from script._changed import ROOT, changed_files, main, mapped_shards, read_map, select_shards
-from script._shards import OUTSIDE_THE_GATE, lab_shards, pytest_arguments, read_parts
+from script._shards import ON_KEYBUZZ, OUTSIDE_THE_GATE, lab_shards, pytest_arguments, read_parts
 
 pytestmark = pytest.mark.external
 
@@ -34,7 +34,9 @@ def test_every_shard_is_selected_by_a_source_file(sources, shards):
 def test_each_lab_test_is_in_exactly_one_shard():
     paths = [path for path in ROOT.glob("tests/lab/*/test_*.py") if path.parent.name not in OUTSIDE_THE_GATE]
     files = sorted(str(path.relative_to(ROOT)) for path in paths)
-    assert sorted(file for shard in lab_shards() for file in pytest_arguments(shard)) == files
+    assert (
+        sorted(file for shard in set(lab_shards()) - ON_KEYBUZZ for file in pytest_arguments(shard)) == files
+    )
     assert set(read_parts()) <= set(files)
 
 
@@ -66,7 +68,7 @@ def test_the_map_names_only_existing_shards(shards):
         ("tests/lab/taking_over.py", {"takeover", "takeover-old", "takeover-recent", "upstream-losses"}),
         ("tests/lab/transactions/test_halfway.py", {"transactions-halfway"}),
         ("tests/lab/transactions/test_planned_work.py", {"transactions"}),
-        ("tests/lab/s3.py", {"backup", "observability", "restore", "size"}),
+        ("tests/lab/s3.py", {"backup", "backup-keybuzz", "observability", "restore", "size"}),
     ],
 )
 def test_a_file_selects_its_shards(shards, file, expected):

@@ -13,12 +13,11 @@ from kbpg.cli.options import command_group
 from kbpg.common.errors import KbpgError
 from kbpg.drills.lab import lab
 from kbpg.drills.lab.docker import parse_subnet
-from kbpg.drills.lab.images import DEFAULT_MAJOR
 from kbpg.drills.lab.profiles import profile_named
 from kbpg.drills.lab.standby import add_standby_site
 from kbpg.engine.needs import NO_SESSION
 from kbpg.inventory.consensus import NewConsensus
-from kbpg.inventory.majors import MAJOR_VERSIONS, format_choices
+from kbpg.inventory.majors import MAJOR_VERSIONS, NEW_CLUSTER_MAJOR, format_choices
 
 app = command_group("Disposable hosts in containers on this machine, for trying kbpg.")
 
@@ -42,7 +41,7 @@ def up(
     postgresql: Annotated[
         int | None,
         typer.Option(
-            help=f"PostgreSQL version: {format_choices(MAJOR_VERSIONS)}; by default {DEFAULT_MAJOR}. "
+            help=f"PostgreSQL version: {format_choices(MAJOR_VERSIONS)}; by default {NEW_CLUSTER_MAJOR}. "
             "A running lab only gets the image, for an upgrade.",
             metavar="MAJOR",
         ),

@@ -19,6 +19,7 @@ from kbpg.drills.lab.standin import (
     build_debian_image,
     build_python_image,
     local_name,
+    python_tag,
     run_command,
     stand_in_name,
 )
@@ -34,6 +35,7 @@ from kbpg.drills.lab.standin_postgresql import (
     pgvector_tag,
 )
 from kbpg.inventory.consensus import STORE_PROFILES
+from kbpg.inventory.majors import NEW_CLUSTER_MAJOR, NEW_CLUSTER_PYTHON
 from kbpg.inventory.services import Versions
 from kbpg.services.templates import templates_directory
 
@@ -45,7 +47,8 @@ INDEX_PROBE_CACHE = "build.json"
 WHEELS = "wheels"
 PROBE_PACKAGE = "pysyncobj==0.3.17"
 PROBE_SECONDS = 60.0
-PYTHON_VERSION = "3.12"
+PYTHON_VERSIONS = (NEW_CLUSTER_PYTHON, Versions().python)
+"""That of a new cluster, and that of the KeyBuzz system."""
 PATRONI_VERSIONS = (Versions().patroni, "3.3.11")
 """The default, and one of the previous major version."""
 COLLECTED_WHEELS_FILE = "requirements.txt"
@@ -125,19 +128,23 @@ def _try_pip_download(base: str, bundle: Path | None) -> bool:
     return True
 
 
-def patroni_image_requirements() -> list[list[str]]:
+def patroni_image_requirements(python: str) -> list[list[str]]:
     """Return the pinned packages of the Patroni image with any consensus store, in groups that pip takes at once."""
     text = (templates_directory() / "patroni" / "Dockerfile.j2").read_text(encoding="utf-8")
     pinned = re.findall(r"\b[A-Za-z][A-Za-z0-9_-]*==[0-9][0-9.]*", text)
     clients = {package for store in STORE_PROFILES.values() for package in store.client_packages}
     patroni = [[f"patroni=={version}"] for version in PATRONI_VERSIONS]
-    pyyaml = f"PyYAML=={Versions(python=PYTHON_VERSION).pyyaml}"
+    pyyaml = f"PyYAML=={Versions(python=python).pyyaml}"
     return [*patroni, [*pinned, pyyaml, *sorted(clients)]]
 
 
 def collect_wheels(directory: Path, report: Callable[[str], None]) -> None:
-    """Put wheels of all requirements for the image's Python in `directory`, unless they already exist."""
-    groups = patroni_image_requirements()
+    """Put wheels of all requirements for each image's Python in `directory`, unless they already exist."""
+    groups = [
+        ["--python-version", python, *group]
+        for python in PYTHON_VERSIONS
+        for group in patroni_image_requirements(python)
+    ]
     text = "".join(f"{each}\n" for group in groups for each in group)
     there = directory / COLLECTED_WHEELS_FILE
     if there.is_file() and there.read_text() == text:
@@ -147,7 +154,7 @@ def collect_wheels(directory: Path, report: Callable[[str], None]) -> None:
     shutil.rmtree(fresh, ignore_errors=True)
     pip = [sys.executable, "-m", "pip", "--quiet"]
     # All dependencies are listed, so none is resolved
-    download = [*pip, "download", "--no-deps", "--python-version", PYTHON_VERSION, "--dest", str(fresh)]
+    download = [*pip, "download", "--no-deps", "--dest", str(fresh)]
     for group in groups:
         run_command([*download, *group], timeout=600)
     # The packages without a wheel are pure Python, so any interpreter can build them
@@ -163,13 +170,12 @@ def collect_wheels(directory: Path, report: Callable[[str], None]) -> None:
 
 Report = Callable[[str], None]
 
-PYTHON = f"python:{PYTHON_VERSION}-slim-trixie"
+PYTHON = python_tag(NEW_CLUSTER_PYTHON)
 PUBLIC_REPOSITORIES = ("debian:", "python:", "pgvector/pgvector:")
-DEFAULT_MAJOR = 16
 # In dependency order: each stand-in needs the ones before it.
 STAND_IN_BUILDERS: dict[str, Callable[[str], None]] = {
     DEBIAN: build_debian_image,
-    PYTHON: build_python_image,
+    **{python_tag(version): partial(build_python_image, version=version) for version in PYTHON_VERSIONS},
     **{recipe.tag: partial(build_pgvector_image, recipe=recipe) for recipe in RECIPES},
 }
 KNOWN_TAGS = tuple(
@@ -208,7 +214,7 @@ def _describe_base_image(tag: str, labels: dict[str, str]) -> BaseImage:
     return BaseImage(tag, present=True, stand_in=STAND_IN in labels, packages=packages)
 
 
-def choose_pgvector(report: Report, major: int = DEFAULT_MAJOR) -> str:
+def choose_pgvector(report: Report, major: int = NEW_CLUSTER_MAJOR) -> str:
     """Return the default version, or an older one if this machine cannot get or run its image."""
     tag = pgvector_tag(major, CURRENT_PGVECTOR)
     if find_recipe(tag) or _has_public_image(tag) or _try_pull_image(tag, report):
@@ -221,7 +227,12 @@ def _has_public_image(tag: str) -> bool:
     return any(base.tag == tag and not base.stand_in for base in inspect_base_images() if base.present)
 
 
-def ensure_base_images(report: Report, major: int = DEFAULT_MAJOR, pgvector: str | None = None) -> str:
+def ensure_base_images(
+    report: Report,
+    major: int = NEW_CLUSTER_MAJOR,
+    pgvector: str | None = None,
+    python: str = NEW_CLUSTER_PYTHON,
+) -> str:
     """Pull each missing base image, or build a stand-in for it if a pull fails. Rebuild an outdated stand-in.
 
     Returns the version of pgvector, which defaults to that of `choose_pgvector`.
@@ -229,7 +240,7 @@ def ensure_base_images(report: Report, major: int = DEFAULT_MAJOR, pgvector: str
     pgvector = pgvector or choose_pgvector(report, major)
     tag = pgvector_tag(major, pgvector)
     can_pull = True
-    for public in (DEBIAN, PYTHON, tag):
+    for public in (DEBIAN, python_tag(python), tag):
         if inspect("image", public, stand_in_name(public)):
             continue
         can_pull = can_pull and _try_pull_image(public, report)

@@ -36,7 +36,6 @@ from kbpg.drills.lab.docker import (
     run_arguments,
 )
 from kbpg.drills.lab.images import (
-    DEFAULT_MAJOR,
     BaseImage,
     BuildSettings,
     Report,
@@ -54,6 +53,8 @@ from kbpg.inventory.document import DocumentError, parse_yaml
 from kbpg.inventory.edit import prepare_edit, set_value
 from kbpg.inventory.hosts import LAB_KEY_COMMENT
 from kbpg.inventory.load import load
+from kbpg.inventory.majors import NEW_CLUSTER_MAJOR, NEW_CLUSTER_PYTHON
+from kbpg.inventory.services import Versions
 from kbpg.services.templates import yaml
 
 # --- Files in the lab directory ---
@@ -92,7 +93,7 @@ def render_known_hosts(keys: Mapping[str, str]) -> str:
 def render_inventory(
     hosts: Iterable[LabHost],
     build: BuildSettings,
-    major: int = DEFAULT_MAJOR,
+    major: int = NEW_CLUSTER_MAJOR,
     consensus: NewConsensus = NewConsensus.ETCD,
     profile: Profile = STABLE,
     pgvector: str = CURRENT_PGVECTOR,
@@ -113,7 +114,8 @@ def render_inventory(
         consensus=consensus,
         ssh_user=profile.ssh_user,
         pgvector=pgvector,
-        major=None if major == DEFAULT_MAJOR else major,
+        major=major,
+        python=NEW_CLUSTER_PYTHON,
     )
 
 
@@ -248,7 +250,7 @@ def _ensure_image_for_upgrade(directory: Path, major: int, report: Report) -> st
         raise UsageError(
             f"the lab already has PostgreSQL {versions.postgresql}", hint=f"kbpg lab down --dir {directory}"
         )
-    return ensure_base_images(report, major, versions.pgvector)
+    return ensure_base_images(report, major, versions.pgvector, versions.python)
 
 
 def _choose_profile(directory: Path, desired: Profile | None) -> Profile:
@@ -262,10 +264,11 @@ def _choose_profile(directory: Path, desired: Profile | None) -> Profile:
 
 
 def major_version_of(directory: Path) -> int:
+    """Return the version of the lab's inventory, or that of a new lab."""
     with suppress(OSError, ValueError, DocumentError):
-        if found := parse_yaml((directory / INVENTORY).read_bytes())[0].find(_MAJOR_KEY)[1]:
-            return int(str(found.value))
-    return DEFAULT_MAJOR
+        found = parse_yaml((directory / INVENTORY).read_bytes())[0].find(_MAJOR_KEY)[1]
+        return int(str(found.value)) if found else Versions().postgresql
+    return NEW_CLUSTER_MAJOR
 
 
 def _plan_lab_hosts(lab: str, subnet: IPv4Network, extra: Iterable[str]) -> list[LabHost]:

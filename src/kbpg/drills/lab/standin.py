@@ -139,7 +139,7 @@ def _read_debian_version(root: Path) -> str:
         return member.read().decode().strip() if member else ""
 
 
-# --- The stand-in for `python:3.12-slim-trixie`: a CPython 3.12 of this machine, moved to /usr/local ---
+# --- The stand-in for `python:3.N-slim-trixie`: a CPython of this machine, moved to /usr/local ---
 
 
 PRINT_VERSION_AND_PREFIX = "import sys; print('%d.%d.%d' % sys.version_info[:3]); print(sys.base_prefix)"
@@ -148,26 +148,32 @@ SHARED_PREFIXES = (Path("/usr"), Path("/"))
 # Modules that the public slim image also lacks, or that would need unwanted libraries.
 EXCLUDED_PACKAGES = ("test", "idlelib", "tkinter", "turtledemo", "lib2to3", "ensurepip", "config-*")
 EXCLUDED_MODULES = ("_tkinter*", "nis.*", "_test*", "_xxtest*", "xxlimited*", "_ctypes_test*")
+# The interpreter's own library, and those of conda's build that Debian's slim images lack.
+COPIED_LIBRARIES = ("libpython3*", "libedit", "libexpat", "libmpdec", "libncurses", "libtinfow")
 
 
-def build_python_image(tag: str) -> None:
-    """Build `tag` from the first CPython 3.12 with a prefix of its own on this machine."""
+def python_tag(version: str) -> str:
+    return f"python:{version}-slim-trixie"
+
+
+def build_python_image(tag: str, version: str) -> None:
+    """Build `tag` from the first CPython of that version with a prefix of its own on this machine."""
     require_tools("patchelf")
-    version, prefix = find_python()
+    release, prefix = find_python(version)
     with TemporaryDirectory(prefix="kbpg-standin-") as scratch:
-        copy_python(prefix, Path(scratch) / "python")
+        copy_python(prefix, version, Path(scratch) / "python")
         build_image(
             Path(scratch),
             copy_dockerfile(lab_templates_directory() / "standin" / "python.Dockerfile", Path(scratch)),
             tag,
-            labels=stand_in_labels({"python": version}),
+            labels=stand_in_labels({"python": release}),
             network="host",
         )
 
 
-def find_python() -> tuple[str, Path]:
-    """Return the version and prefix of a CPython 3.12 that can be copied; raise KbpgError if there is none."""
-    for interpreter in _candidate_interpreters():
+def find_python(version: str) -> tuple[str, Path]:
+    """Return the release and prefix of a CPython that can be copied; raise KbpgError if there is none."""
+    for interpreter in _candidate_interpreters(version):
         asked = subprocess.run(
             [interpreter, "-I", "-c", PRINT_VERSION_AND_PREFIX],
             capture_output=True,
@@ -177,64 +183,62 @@ def find_python() -> tuple[str, Path]:
         )
         if asked.returncode:
             continue  # a version manager's shim, without that version installed
-        version, prefix = asked.stdout.splitlines()
-        if version.startswith("3.12.") and Path(prefix) not in SHARED_PREFIXES:
-            return version, Path(prefix)
+        release, prefix = asked.stdout.splitlines()
+        if release.startswith(f"{version}.") and Path(prefix) not in SHARED_PREFIXES:
+            return release, Path(prefix)
     raise KbpgError(
-        "building a stand-in for the Python image requires a CPython 3.12 that is not the distribution's",
-        hint="install one, for example with `pyenv install 3.12` or `uv python install 3.12`",
+        f"building a stand-in for the Python image requires a CPython {version} that is not the distribution's",
+        hint=f"install one, for example with `pyenv install {version}` or `uv python install {version}`",
     )
 
 
-def _candidate_interpreters() -> Iterator[str]:
-    found = shutil.which("python3.12")
+def _candidate_interpreters(version: str) -> Iterator[str]:
+    found = shutil.which(f"python{version}")
     if found:
         yield found
-    home = Path.home()
-    for pattern in (
-        ".pyenv/versions/3.12*/bin/python3.12",
-        ".local/share/uv/python/cpython-3.12*/bin/python3.12",
-    ):
-        yield from map(str, sorted(home.glob(pattern)))
+    for directory in (f".pyenv/versions/{version}*", f".local/share/uv/python/cpython-{version}*"):
+        yield from map(str, sorted(Path.home().glob(f"{directory}/bin/python{version}")))
     yield sys.executable
 
 
-def copy_python(prefix: Path, into: Path) -> None:
+def copy_python(prefix: Path, version: str, into: Path) -> None:
     """Copy the interpreter, standard library and pip from `prefix` to `into`, relocated to run as /usr/local."""
+    python = f"python{version}"
     (into / "bin").mkdir(parents=True)
     (into / "lib").mkdir()
-    library = into / "lib" / "python3.12"
+    library = into / "lib" / python
     shutil.copytree(
-        prefix / "lib" / "python3.12", library, symlinks=True,
+        prefix / "lib" / python, library, symlinks=True,
         ignore=shutil.ignore_patterns(*EXCLUDED_PACKAGES, *EXCLUDED_MODULES, "site-packages", "__pycache__", "*.a"),
     )  # fmt: skip
     packages = library / "site-packages"
     packages.mkdir()
     # Only pip: other packages, and especially .pth files, are specific to this machine.
-    for part in (prefix / "lib" / "python3.12" / "site-packages").glob("pip*"):
+    for part in (prefix / "lib" / python / "site-packages").glob("pip*"):
         shutil.copytree(part, packages / part.name, ignore=shutil.ignore_patterns("__pycache__"))
-    for shared in (prefix / "lib").glob("libpython3*.so*"):
-        shutil.copy2(shared, into / "lib" / shared.name, follow_symlinks=False)
-    shutil.copy2((prefix / "bin" / "python3.12").resolve(), into / "bin" / "python3.12")
+    for name in COPIED_LIBRARIES:
+        for shared in (prefix / "lib").glob(f"{name}.so*"):
+            shutil.copy2(shared, into / "lib" / shared.name, follow_symlinks=False)
+    shutil.copy2((prefix / "bin" / python).resolve(), into / "bin" / python)
     for name in ("python3", "python"):
-        (into / "bin" / name).symlink_to("python3.12")
-    for name in ("pip", "pip3", "pip3.12"):
-        _write_pip_launcher(into / "bin" / name)
-    _strip_and_relocate_python(into, prefix)
+        (into / "bin" / name).symlink_to(python)
+    for name in ("pip", "pip3", f"pip{version}"):
+        _write_pip_launcher(into / "bin" / name, python)
+    _strip_and_relocate_python(into, prefix, python)
 
 
-def _write_pip_launcher(script: Path) -> None:
+def _write_pip_launcher(script: Path, python: str) -> None:
     script.write_text(
-        "#!/usr/local/bin/python3.12\nimport sys\nfrom pip._internal.cli.main import main\nsys.exit(main())\n"
+        f"#!/usr/local/bin/{python}\nimport sys\nfrom pip._internal.cli.main import main\nsys.exit(main())\n"
     )
     script.chmod(0o755)
 
 
-def _strip_and_relocate_python(root: Path, prefix: Path) -> None:
-    interpreter = root / "bin" / "python3.12"
-    shared = [file for file in (root / "lib").glob("libpython3.12.so.*") if not file.is_symlink()]
-    strip_elf_symbols(interpreter, *shared, *(root / "lib" / "python3.12" / "lib-dynload").glob("*.so"))
+def _strip_and_relocate_python(root: Path, prefix: Path, python: str) -> None:
+    interpreter = root / "bin" / python
+    shared = [file for file in (root / "lib").glob(f"lib{python}.so.*") if not file.is_symlink()]
+    strip_elf_symbols(interpreter, *shared, *(root / "lib" / python / "lib-dynload").glob("*.so"))
     # After strip, which corrupts files that patchelf has changed.
     run_command(["patchelf", "--set-rpath", "$ORIGIN/../lib", str(interpreter)])
-    for settings in (root / "lib" / "python3.12").glob("_sysconfigdata*.py"):
+    for settings in (root / "lib" / python).glob("_sysconfigdata*.py"):
         settings.write_text(settings.read_text().replace(str(prefix), "/usr/local"))

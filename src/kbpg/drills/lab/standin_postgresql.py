@@ -24,8 +24,8 @@ from kbpg.services.layout import CONTAINER_DATA_PATH
 
 DEBIAN_MAJOR = 17
 """The major version in Debian's archive. Only its stand-in can install packages of extensions."""
-EXPERIMENTAL_MAJOR = 19
-"""The major version in Debian's experimental suite, which needs the libraries of its testing suite."""
+DEBIAN_SUITES = {DEBIAN_MAJOR: "", 18: "forky", 19: "forky experimental"}
+"""The major versions that Debian has, with the later suites that they need. The others come from conda-forge."""
 HYPOPG_VERSION = "1.4.2"
 HYPOPG_SHA256 = "30596ca3d71b33af53326cdf27ed9fc794dc6db33864c531fde1e48c1bf7de7d"
 RECIPE_LABEL = "kbpg.stand-in-recipe"
@@ -69,7 +69,7 @@ class ImageVersions:
 
     @property
     def is_from_debian(self) -> bool:
-        return self.major in (DEBIAN_MAJOR, EXPERIMENTAL_MAJOR)
+        return self.major in DEBIAN_SUITES
 
     @property
     def dockerfile(self) -> Path:
@@ -94,7 +94,7 @@ class ImageVersions:
             "PGVECTOR_SHA256": self.pgvector_sha256,
             "HYPOPG_VERSION": HYPOPG_VERSION,
             "HYPOPG_SHA256": HYPOPG_SHA256,
-            **({"LATER_SUITES": "forky experimental"} if self.major == EXPERIMENTAL_MAJOR else {}),
+            **({"LATER_SUITES": DEBIAN_SUITES[self.major]} if self.is_from_debian else {}),
         }
 
     @property
@@ -123,9 +123,9 @@ RECIPES = (
         X86_64 | AVX_512,
     ),
     replace(PG16_14, minor="17"),
-    replace(PG16_14, minor="18.6"),
+    replace(PG16_14, minor="18"),
     ImageVersions(
-        "18.6",
+        "18",
         "0.8.7",
         "postgresql-18-pgvector_0.8.7-1_amd64.deb",
         "fd45bea1f14f4d577e508afe5d6b38b757780c363c27993686ae126aba82d348",
