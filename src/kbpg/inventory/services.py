@@ -18,7 +18,13 @@ from kbpg.inventory.document import (
     validate_printable,
     version_tuple,
 )
-from kbpg.inventory.majors import MAJOR_VERSIONS, MajorVersion, format_choices
+from kbpg.inventory.majors import (
+    MAJOR_VERSIONS,
+    NEW_CLUSTER_MAJOR,
+    NEW_CLUSTER_PYTHON,
+    MajorVersion,
+    format_choices,
+)
 from kbpg.inventory.pooler_processes import (
     MAX_PGBOUNCER_PROCESSES,
 )
@@ -265,7 +271,7 @@ class Versions(Section):
         16,
         description="PostgreSQL major version, with the last year of its upstream support: "
         + format_choices(f"{each.number} ({each.last_year_of_support})" for each in MAJOR_VERSIONS.values())
-        + "; after install, only kbpg upgrade changes it",
+        + f"; kbpg init writes {NEW_CLUSTER_MAJOR}. After install, only kbpg upgrade changes it",
     )
     patroni: Release = Field(
         "5.0.0",
@@ -282,7 +288,8 @@ class Versions(Section):
         "cluster keeps until its images are updated; docs/backup.md)",
     )
     python: PythonRelease = Field(
-        "3.12", description="Python version in the Patroni image, 3.11 to 3.15, in quotes"
+        "3.12",
+        description=f"Python version in the Patroni image, 3.11 to 3.15, in quotes; kbpg init writes {NEW_CLUSTER_PYTHON}",
     )
 
     @property

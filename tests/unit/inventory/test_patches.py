@@ -33,7 +33,7 @@ def test_a_new_inventory_needs_none():
         ("\nfailover: fast", "\nfailover: instant", {*INSTANT, "etcd-failsafe"}),
         ("\nfailover: fast", "\nfailover: balanced", {"etcd-failsafe"}),
         ("#synchronous: strict", "synchronous: quorum", set()),
-        ("#patroni: 5.0.0", "patroni: 3.3.6", {"rest-idle-timeout"}),
+        ("#patroni: 5.0.0", "patroni: 4.0.7", {"rest-idle-timeout"}),
         ("#patroni: 5.0.0", "patroni: 4.1.5", {"rest-idle-timeout", "rest-shutdown"}),
     ],
 )

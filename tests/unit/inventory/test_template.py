@@ -117,9 +117,11 @@ def test_only_the_answers_differ_from_the_shipped_inventory() -> None:
     after = render_inventory(Answers("shop", NAMED, PROXIES, "ops", "db.example.org")).splitlines()
     added = [line[2:] for line in difflib.ndiff(before, after) if line.startswith("+ ")]
     removed = [line[2:] for line in difflib.ndiff(before, after) if line.startswith("- ")]
-    assert added[:6] == [
+    assert added[:8] == [
         "  name: shop",
         "  load_balancer: db.example.org",
+        "  postgresql: 18",
+        '  python: "3.15"',
         "consensus: etcd",
         "  superuser_access: false",
         "      host: px1",
@@ -130,12 +132,13 @@ def test_only_the_answers_differ_from_the_shipped_inventory() -> None:
 
 
 def test_init_writes_the_default_of_every_key() -> None:
-    """Except for the consensus store, and the presence of the sections that add containers."""
+    """Except for the versions, the consensus store, and the presence of the sections that add containers."""
     written = parse(render_inventory(Answers("shop", NAMED, PROXIES)), "inventory.yaml")
     minimal = {
         "cluster": {"name": "shop"},
         "db": [host._asdict() for host in NAMED],
         "proxies": [host._asdict() for host in PROXIES],
+        "versions": {"postgresql": 18, "python": "3.15"},
         "consensus": "etcd",
         "backup": {"repositories": [{"type": "host", "host": "px1"}]},
         "monitoring": {},

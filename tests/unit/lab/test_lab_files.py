@@ -40,7 +40,7 @@ def test_inventory_has_five_hosts_and_settings_for_a_shared_machine() -> None:
         "query_history": {},
         "ssh": {"user": "root", "key": "id_ed25519", "known_hosts": "known_hosts"},
         "prepare": {"sysctls": "report", "clock": "report", "install_docker": False},
-        "versions": {"pgvector": "0.8.7"},
+        "versions": {"postgresql": 18, "pgvector": "0.8.7", "python": "3.15"},
         "postgresql": {"memory": "1GB"},
         "build": {"network": "host"},
         "db": [

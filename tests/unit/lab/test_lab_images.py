@@ -83,7 +83,9 @@ def test_what_cannot_be_pulled_gets_a_stand_in_that_the_inventory_names(daemon, 
     assert errors == [f"could not pull {name}: {RATE_LIMIT}" for name in PUBLIC[pulled : pulled + 1]]
     hosts = assign_host_addresses(IPv4Network("172.29.77.0/24"))
     build = images.detect_build_settings(tmp_path, PG16_14.tag, print)
-    inventory = parse(render_inventory(hosts, build, pgvector=PG16_14.pgvector), "inventory.yaml")
+    inventory = parse(
+        render_inventory(hosts, build, PG16_14.major, pgvector=PG16_14.pgvector), "inventory.yaml"
+    )
     assert inventory.images == BaseImages(python, pgvector, debian)
     assert {each.tag: each.stand_in for each in images.inspect_base_images()} == {
         name: name in STAND_INS for name in daemon.labels
@@ -179,9 +181,10 @@ def test_a_failed_pull_has_dockers_own_error(tmp_path, monkeypatch, script, expe
 
 
 @pytest.mark.parametrize("consensus", NewConsensus)
-@pytest.mark.parametrize("patroni", ["", *images.PATRONI_VERSIONS])
-def test_every_package_that_the_build_installs_is_collected(consensus, patroni):
-    versions = f"versions: {{patroni: {patroni}}}\n" if patroni else ""
+@pytest.mark.parametrize("patroni", images.PATRONI_VERSIONS)
+@pytest.mark.parametrize("python", images.PYTHON_VERSIONS)
+def test_every_package_that_the_build_installs_is_collected(consensus, patroni, python):
+    versions = f"versions: {{patroni: {patroni}, python: '{python}'}}\n"
     inventory = context(f"consensus: {consensus}\n{versions}").inventory
     with_wheels = inventory.model_copy(update={"build": inventory.build.model_copy(update={"wheels": "w"})})
     dockerfile = render("patroni/Dockerfile.j2", inventory=with_wheels).replace("\\\n", "")
@@ -189,5 +192,5 @@ def test_every_package_that_the_build_installs_is_collected(consensus, patroni):
     installed = {word for word in commands.split() if not word.startswith(("-", "$", "/"))}
 
     assert f"patroni=={inventory.versions.patroni}" in installed
-    assert installed <= {each for group in images.patroni_image_requirements() for each in group}
-    assert inventory.images.python == PYTHON
+    assert installed <= {each for group in images.patroni_image_requirements(python) for each in group}
+    assert inventory.images.python in images.STAND_IN_BUILDERS

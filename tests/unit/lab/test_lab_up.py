@@ -44,11 +44,12 @@ def test_running_lab_keeps_its_inventory(edited, more):
 
 
 def test_a_newer_major_version_only_provides_the_image_for_an_upgrade(edited, capsys):
-    text = edited.read_text().replace("pgvector: 0.8.7", "pgvector: 0.8.6")
+    """An inventory without the key has PostgreSQL 16."""
+    text = edited.read_text().replace("pgvector: 0.8.7", "pgvector: 0.8.6").replace("  postgresql: 18\n", "")
     edited.write_text(text)
     assert run_command_line(["lab", "up", "--dir", str(edited.parent), "--postgresql", "18"]) == 0
     assert edited.read_text() == text
-    lab.ensure_base_images.assert_called_with(ANY, 18, "0.8.6")
+    lab.ensure_base_images.assert_called_with(ANY, 18, "0.8.6", "3.15")
     assert capsys.readouterr().err.endswith(
         f"keeps PostgreSQL 16, and now has the image for 18; try: kbpg -i {edited} upgrade check --to 18\n"
     )
