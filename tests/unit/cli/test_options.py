@@ -133,6 +133,7 @@ def test_commands_with_limit_exist_and_list_it_in_help(capsys: Capture) -> None:
         ["move-data", "--to", "mnt/data"],
         ["move-data", "--to", "/mnt/data", "--host", "proxy-1"],
         ["reinit", "--host", "db-2", "--host", "db-3"],
+        ["backup", "--full", "list"],
         ["restore", "--to", "10m", "undo"],
         ["failover", "--to", "db-2", "fence"],
         ["import", "cutovr"],

@@ -15,7 +15,7 @@ from kbpg.capabilities.backup.services.agent import OnProgress
 from kbpg.capabilities.backup.services.job_progress import JobProgress
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
-from kbpg.cli.options import command_with_subcommands
+from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
 from kbpg.cli.output import format_count, format_table
 from kbpg.cli.session_setup import open_command
 from kbpg.common.errors import Exit
@@ -45,7 +45,7 @@ def backup(
 
     With a COMMAND, no backup is taken.
     """
-    if ctx.invoked_subcommand is None:
+    if not defers_to_subcommand(ctx):
         raise typer.Exit(take_backup(ctx.obj, full=full))
 
 
