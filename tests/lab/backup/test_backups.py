@@ -3,11 +3,23 @@
 import json
 
 import pytest
-from tests.lab.backups import DATA, REPOSITORY, REPOSITORY_HOST, sampling
+from tests.lab.backups import DATA, REPOSITORY, REPOSITORY_HOST, sampling, until
 
 pytestmark = pytest.mark.layout("backup")
 
-RESTORE_TEST = "docker exec pgbackrest python3 /etc/pgbackrest/backup.py prove"
+AGENT = "docker exec -i pgbackrest python3 /etc/pgbackrest/backup.py"
+
+
+def run_restore_test(cluster):
+    """Return the job's final state."""
+    replica = cluster.replicas()[0]
+    cluster.sh(replica, f"echo '{{}}' | {AGENT} start-job test")
+
+    def final_state():
+        state = json.loads(cluster.sh(replica, f"{AGENT} wait-job test < /dev/null"))
+        return None if state["status"] == "running" else state
+
+    return until(final_state, 180, "the restore test")
 
 
 def take_a_backup_that_fails_its_restore_test(cluster):
@@ -18,8 +30,7 @@ def take_a_backup_that_fails_its_restore_test(cluster):
         head -c 4096 /dev/zero | dd of="$file" bs=1 seek=$((size / 2)) conv=notrunc status=none
       done"""
     cluster.sh(REPOSITORY_HOST, damage)
-    output = cluster.sh(cluster.replicas()[0], f"{RESTORE_TEST} 2>&1", check=False, timeout=180)
-    assert f"the backup {label} cannot be used" in output
+    assert f"the backup {label} cannot be used" in run_restore_test(cluster)["error"]
 
 
 def take_a_backup_with_a_corrupt_page(cluster):
@@ -45,7 +56,7 @@ def test_damaged_backups_are_not_restored_and_expire(cluster):
     with sampling(cluster.switch_wal, interval=1):  # archiving must not make a backup fail at its start
         newest = cluster.back_up("--full")
     assert set(cluster.json("backup", "expire", "--keep-full", "1")["expired"]) > intact
-    assert json.loads(cluster.sh(cluster.replicas()[0], RESTORE_TEST, timeout=180))["backup"] == newest
+    assert run_restore_test(cluster)["result"]["backup"] == newest
 
 
 @pytest.mark.keeps_cluster

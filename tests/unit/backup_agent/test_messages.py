@@ -24,7 +24,6 @@ RELEASED = [
     (messages.FindLostInfoFiles(2), "find-lost-info 2", None),
     (messages.FlushWal(), "flush", None),
     (messages.CompareWithArchive(9), "compare-with-archive 9", None),
-    (messages.RunRestoreTest(), "prove", None),
     (messages.ListClusters(), "clusters", None),
     (messages.IsArchiving("kb-7"), "is-archiving kb-7", None),
     (messages.FindEndOfWal(), "end-of-wal", None),

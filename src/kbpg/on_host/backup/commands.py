@@ -24,7 +24,7 @@ from kbpg.on_host.backup.scheduler import request_poll
 from kbpg.on_host.backup.service import Service
 from kbpg.on_host.backup.spool import Spool
 from kbpg.on_host.backup.verification import verify_and_store
-from kbpg.on_host.protocol import AgentError, by_command, dispatch
+from kbpg.on_host.protocol import by_command, dispatch
 
 JOB_WAIT = 5.0
 """Seconds that a command waits for a job before it reports progress."""
@@ -71,15 +71,6 @@ def _wait_for_job(request: messages.WaitForJob) -> messages.JobState:
     return Job(request.name).wait(JOB_WAIT if reports_progress else 60)
 
 
-def _run_restore_test_now() -> object:
-    job = Job(messages.RestoreTest.command)
-    job.start(messages.RestoreTest())
-    state = job.wait(float("inf"))
-    if state.status != messages.DONE:
-        raise AgentError(state.error or "the restore test was cancelled")
-    return state.result
-
-
 def _expire(request: messages.Expire) -> list[str]:
     expired: list[str] = []
     for_each_repo(lambda repo: expired.extend(backups.expire(repo, request.keep_full)))
@@ -118,7 +109,6 @@ HANDLERS = by_command(
     messages.FindLostInfoFiles.handled_by(_find_lost_info_files),
     messages.FlushWal.handled_by(lambda _: uploader.flush()),
     messages.CompareWithArchive.handled_by(lambda request: compare_with_archive(request.replayed_lsn)),
-    messages.RunRestoreTest.handled_by(lambda _: _run_restore_test_now()),
     # Copies
     messages.ListClusters.handled_by(
         lambda request: restoring.clusters_with_backups(request.repository_time)

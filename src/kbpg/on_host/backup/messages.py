@@ -161,12 +161,6 @@ class RestoreTest(JobRequest[Mapping[str, object]]):
     repository: int | None = None
 
 
-class RunRestoreTest(BackupRequest[object]):
-    """For use by hand: start a `RestoreTest`, and wait for its reply."""
-
-    command = "prove"
-
-
 class CheckArchiving(BackupRequest[None]):
     command = "check"
     timeout = 600.0
