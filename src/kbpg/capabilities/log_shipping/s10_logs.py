@@ -26,6 +26,7 @@ from kbpg.engine.model import (
     Want,
     on_each,
 )
+from kbpg.inventory.hosts import Host
 from kbpg.inventory.log_shipping import LogShipping
 from kbpg.on_host.log_shipping import settings
 from kbpg.services.cpu_shares import BACKGROUND_CPU_SHARES
@@ -46,7 +47,7 @@ from kbpg.steps.resources.container import (
 from kbpg.steps.resources.files import Directory, File
 from kbpg.steps.resources.image import Images
 from kbpg.steps.resources.probe import Probe
-from kbpg.steps.stage_list import on_controller, stage_list
+from kbpg.steps.stage_list import on_controller, per_host, stage_list
 
 MEMORY = 128 << 20
 STOP_TIMEOUT = 5
@@ -68,11 +69,7 @@ def stages(context: Context) -> Iterator[Stage]:
     except CredentialsError as error:
         yield Stage("certificates", on_controller(_UnusableCertificates(error)), requirement=True)
         return
-    shippers = tuple(
-        Placed(host, resource)
-        for host in hosts
-        for resource in _shipper_resources(context, section, certificates, host)
-    )
+    shippers = per_host(context, context.hosts, partial(_shipper_resources, section, certificates))
     yield Stage("image", on_controller(Images("log shipper", [log_shipper_image(context)], hosts)))
     yield Stage("log shippers", shippers)
     yield Stage("first attempt", tuple(Placed(host, _first_attempt_probe(host)) for host in hosts))
@@ -114,7 +111,7 @@ class _ShipperContainer(BackgroundContainer):
 
 
 def _shipper_resources(
-    context: Context, section: LogShipping, certificates: ExternalCertificates, host: str
+    section: LogShipping, certificates: ExternalCertificates, context: Context, host: Host
 ) -> list[Resource]:
     paths = host_paths(context)
     directory = paths.log_shipper_dir
@@ -122,7 +119,7 @@ def _shipper_resources(
     client = certificates.client
     contents = {
         PROGRAM_FILE: shipper_zip(),
-        settings.SETTINGS_FILE: render_settings(section, host),
+        settings.SETTINGS_FILE: render_settings(section, host.name),
         settings.CA_FILE: certificates.ca,
         settings.CLIENT_FILE: client.certificate + client.key.reveal().encode() if client else b"",
     }

@@ -11,6 +11,7 @@ from string import Template
 from typing import TYPE_CHECKING, Any
 
 from kbpg.common.units import DAY, HOUR, MINUTE
+from kbpg.common.wal import DEFAULT_SEGMENT_SIZE
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
@@ -22,8 +23,6 @@ WARNING = "warning"
 SEVERITY_FROM_FINDING = ""
 """The severity is that of kbpg's finding."""
 
-SEGMENT = 16 << 20
-"""Bytes of a WAL segment."""
 DISK_MATCHER = 'mountpoint!~"/boot.*"'
 """The file systems to watch. A full /boot does not affect the cluster."""
 FINDINGS_WITH_OWN_ALERT = (
@@ -523,7 +522,7 @@ def _backup_alerts(inventory: Inventory) -> Iterator[AlertRule]:
             "the repository is unreachable, full, or rejects the login; WAL accumulates on the data disk, and the "
             "recovery window ends at the last archived segment",
             "kbpg backup check" if backup else "kbpg logs --host {{ $labels.host }} patroni",
-            {"segment": SEGMENT},
+            {"segment": DEFAULT_SEGMENT_SIZE},
         )
     if not backup:
         return

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from kbpg.engine.context import Context
+    from kbpg.inventory.hosts import Host
+    from kbpg.inventory.model import Inventory
 
 CONFIGURATION = "prometheus.yml"
 RULES = "rules.yml"
@@ -29,9 +31,6 @@ DROPPED_METRICS: Mapping[str, tuple[str, str]] = {
 """By job: one metric to keep, and the name prefixes of metrics to drop. The exporters' own runtime metrics are
 dropped for every job."""
 RUNTIME_METRIC_PREFIXES = "go_|promhttp_"
-if TYPE_CHECKING:
-    from kbpg.inventory.hosts import Host
-    from kbpg.inventory.model import Inventory
 
 
 def render_prometheus_files(context: Context, *, alertmanager: str | None = None) -> dict[str, bytes]:

@@ -36,7 +36,7 @@ select * from part where class <> 'pg_namespace'::regclass
 # The links from loaded tables to other ones. NO INHERIT marks columns and constraints as local, and only a catalog
 # update, as in pg_upgrade, reverts that
 _PARENTS = """
-select inhrelid, inhparent, relispartition,
+select inhparent, relispartition,
   format('the link of %%s to its parent %%s', inhrelid::regclass, inhparent::regclass),
   case when relispartition then format('alter table %%s attach partition %%s %%s;',
     inhparent::regclass, inhrelid::regclass, pg_get_expr(relpartbound, 0))
@@ -116,7 +116,6 @@ class PutBack:
 
 @dataclass(frozen=True)
 class _Link:
-    child: Address
     parent: Address
     is_partition: bool
     description: str
@@ -134,8 +133,7 @@ class Planner:
         self._comparison = Comparison(copy, live)
         loaded = [oid for catalog, oid in renamed.objects if catalog == PG_CLASS]
         self._links = [
-            _Link((PG_CLASS, child), (PG_CLASS, parent), *rest)
-            for child, parent, *rest in copy.execute(_PARENTS, {"loaded": loaded})
+            _Link((PG_CLASS, parent), *rest) for parent, *rest in copy.execute(_PARENTS, {"loaded": loaded})
         ]
 
     def was_dropped(self) -> bool:

@@ -156,7 +156,7 @@ class BackupStateFact(ShellFact[BackupState | None]):
                 str(found["stanza"]),
                 parse_stanzas(found["info"]),
                 str(found.get("configuration", "")),
-                gaps=tuple(map(_parse_gap, found.get("gaps") or ())),
+                gaps=tuple(from_json(ArchiveGap, gap) for gap in found.get("gaps") or ()),
                 corrupt=tuple(map(str, found.get("corrupt") or ())),
                 backup_error=str(found.get("backup_error") or ""),
                 archive=_parse_archive_state(archive, int(now)),
@@ -191,12 +191,6 @@ def _parse_space_records(text: str, now: int) -> Iterator[SpaceRecord]:
             sizes = (record.sample.used, record.sample.needed, record.sample.free or 0, *record.daily_demand)
             if abs(now - record.time) < DAY and all(size.bit_length() < 64 for size in sizes):
                 yield record
-
-
-def _parse_gap(found: Mapping[str, Any]) -> ArchiveGap:
-    return ArchiveGap(
-        int(found["repository"]), str(found["first"]), str(found["last"]), bool(found["covered"])
-    )
 
 
 def _parse_archive_state(text: str, now: int) -> ArchiveState:

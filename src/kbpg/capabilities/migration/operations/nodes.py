@@ -32,6 +32,7 @@ from kbpg.services.layout import (
 from kbpg.services.machine import read_system_info
 from kbpg.services.missing_data import require_volumes_mounted
 from kbpg.services.node_package import NODE_ZIP, node_zip
+from kbpg.services.node_roles import patroni_config_fact
 from kbpg.services.patroni import STRICT_KEY, STRICT_SUSPENDED, UNCONFIRMED_PAUSE_KEY
 from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.steps.images import patroni_image
@@ -66,10 +67,6 @@ rm -rf "$data.upgrading" "$@" && { [ ! -d "${data%/*}" ] || sync -d "${data%/*}"
 
 def _programs_dir(context: Context) -> str:
     return f"{host_paths(context).state_dir}/upgrade-programs"
-
-
-def _config_path(context: Context) -> str:
-    return f"{host_paths(context).patroni_dir}/patroni.yml"
 
 
 def _with_conversion_lock(context: Context, *argv: str) -> list[str]:
@@ -135,7 +132,7 @@ def prepare_conversion(
     record = ownership_record_path(paths.base)
     member = context.inventory.host(name)
     host.write(
-        _config_path(context) + STAGED,
+        patroni_config_fact(context).path + STAGED,
         render_patroni_config(context, member).encode(),
         owner=OWNER,
         mode=0o600,
@@ -148,7 +145,7 @@ def prepare_conversion(
     request = Convert(settings, replica)
     convert = client.command_line(request)
     start = patroni_container_spec(context, member).docker_run_command(read_system_info(new.for_place(name)))
-    words = [paths.pgdata, STAGED, _config_path(context), record, shlex.join(convert), *start]
+    words = [paths.pgdata, STAGED, patroni_config_fact(context).path, record, shlex.join(convert), *start]
     stop_backup_agent(host)
 
     def run() -> str:
@@ -169,7 +166,7 @@ def end_conversion(runtime: Runtime, name: str) -> int:
         timeout=Convert.timeout,
         check=False,
     )
-    staged = (_config_path(context) + STAGED, ownership_record_path(paths.base) + STAGED)
+    staged = (patroni_config_fact(context).path + STAGED, ownership_record_path(paths.base) + STAGED)
     host.run(
         ["sh", "-c", _TIDY_UP, "tidy-up", paths.pgdata, _programs_dir(context), *staged],
         timeout=REMOVAL_TIMEOUT,
