@@ -18,7 +18,6 @@ select distinct p.pubname::text, c.oid::regclass::text
 
 
 def no_identity_facts(context: Context) -> list[RowsFact]:
-    """Return `NO_IDENTITY_QUERY` for each database that has publications in the inventory."""
     return [
         RowsFact(context.superuser_login(each.name), "no replica identity", NO_IDENTITY_QUERY, live=True)
         for each in context.inventory.databases

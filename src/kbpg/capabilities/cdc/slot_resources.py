@@ -13,8 +13,6 @@ from kbpg.steps.resources.patroni import RELOAD_MARGIN
 
 
 class _SlotEntries(Resource):
-    """Entries of `slots` in Patroni's dynamic configuration."""
-
     def __init__(self, context: Context) -> None:
         self._context = context
         port = context.inventory.ports.patroni

@@ -58,7 +58,6 @@ def permanent_slots(config: Mapping[str, Any]) -> dict[str, PermanentSlot]:
 
 
 def is_upgrade_slot(name: str) -> bool:
-    """Return whether `kbpg upgrade` has created this slot, and will drop it."""
     return name.startswith(UPGRADE_SLOT_PREFIX)
 
 

@@ -35,7 +35,6 @@ def use_slot_across_switchovers(soak: Soak, random: Random) -> str:
 
 
 def with_slot(settings: dict[str, Any], database: str) -> dict[str, Any]:
-    """Return the inventory's settings with the slot added to `database`."""
     entries = {entry["name"]: entry for entry in settings.get("databases") or ()}
     entry = entries.get(database, {"name": database})
     slots = [*(entry.get("slots") or ()), {"name": SLOT, "plugin": "test_decoding"}]

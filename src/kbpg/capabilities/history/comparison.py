@@ -33,8 +33,6 @@ class Workload:
 
 @dataclass(frozen=True)
 class Baseline:
-    """What is normal for one statement."""
-
     usage: Usage
     recorded_seconds: int
 

@@ -52,7 +52,6 @@ def find_stale_services(runtime: Runtime) -> list[Service]:
 
 
 def _listeners(context: Context, host: Host) -> list[Listener]:
-    """Return the host's ports that offer TLS."""
     inventory = context.inventory
     ports = inventory.ports
     found = []

@@ -135,8 +135,6 @@ def _node_to_python(node: Node) -> Any:
 
 
 class _Dumper(yaml.SafeDumper):
-    """Writes no YAML aliases, and leaves unquoted scalars unquoted."""
-
     def ignore_aliases(self, data: Any) -> bool:
         return True
 
@@ -178,7 +176,6 @@ def mask_error(error: str, content: bytes, *other_secrets: str) -> str:
 
 
 def _find_secret_values(value: Any, within: bool = False) -> Iterator[str]:
-    """Yield the values below any key whose name suggests a secret."""
     if isinstance(value, Mapping):
         for key, each in value.items():
             yield from _find_secret_values(each, within or bool(_SECRET.search(str(key))))

@@ -179,7 +179,6 @@ def exporter_directories(context: Context, host: Host) -> list[Directory]:
 
 
 def exporter_resources(context: Context, host: Host, exporter: Exporter) -> list[Resource]:
-    """Return the resources for an exporter: its files, its container, and a restart when the files change."""
     path = host_paths(context).monitoring_service_dir(exporter.container)
     directory = ConfigDirectory(context, host, exporter.container, path, owner=exporter.user)
     encrypted = context.inventory.tls.mode == "require"
@@ -232,8 +231,6 @@ def _web_config(*, encrypted: bool) -> bytes:
 
 @dataclass(frozen=True)
 class MetricsFact(RestFact[bool]):
-    """Whether the metrics at `port` have a line that starts with `metric`."""
-
     port: int
     metric: str
     path: str = "/metrics"

@@ -160,8 +160,6 @@ def _alertmanager_service(context: Context) -> MonitoringService:
 
 
 class _BackgroundReload(LoadedConfiguration):
-    """A configuration reload that does not affect the cluster's clients."""
-
     def impact(self, change: Change, facts: Facts) -> Impact:
         return Impact.NONE
 
@@ -207,8 +205,6 @@ def _service_resources(context: Context, program: MonitoringService) -> list[Res
 
 
 def _config_validator(image: str, command: tuple[str, ...]) -> Callable[[Runtime, bytes], None]:
-    """Return a function that validates a new file with `command` before the service sees it."""
-
     def validate(runtime: Runtime, content: bytes) -> None:
         argv = ["docker", "run", "--interactive", *ONE_OFF_OPTIONS, image, *command]
         output = runtime.host.run(argv, stdin=content, check=False)
@@ -234,8 +230,6 @@ def _reload_service(container: str, runtime: Runtime) -> None:
 
 @dataclass(frozen=True)
 class ReadyFact(CallFact[bool]):
-    """Whether the service at this loopback port reports that it is ready."""
-
     port: int
     live = True
 
@@ -269,8 +263,6 @@ def container_probe(
 
 
 class MonitoringServerRemoved(RemovedContainers):
-    """Removes Prometheus, Alertmanager and their data from a host that had them."""
-
     def __init__(self, context: Context) -> None:
         paths = host_paths(context)
         names = PROMETHEUS_CONTAINERS.names

@@ -66,7 +66,6 @@ def _new_limited_roles(opening: OpeningSession) -> list[str]:
 def roles_without_rules(
     standby: Inventory, roles: Iterable[str], present: Collection[HbaRecord]
 ) -> list[str]:
-    """Return those of `roles` for which a node of the standby lacks a limiting line."""
     lines = set(map(str, present))
     return [name for name in roles if not lines.issuperset(map(str, _limits(standby, name)))]
 

@@ -92,7 +92,6 @@ def _require_primary() -> cluster.LocalStatus:
 
 
 def check_archiving(repo: Repo) -> None:
-    """Verify that a WAL segment reaches the repository."""
     _ensure_stanza(repo)
     run_pgbackrest(repo.argv("check"), env=cluster.libpq_environment())
 
@@ -154,7 +153,6 @@ def _expire_predecessors(repo: Repo, major: int, until: datetime) -> list[str]:
 
 
 def corrupt_relations(repo: Repo, backup: SeenBackup) -> list[str]:
-    """Return the relations in which a backup found invalid page checksums."""
     files: Sequence[str] = (repo.backup_details(backup.label).get("error-list") or ()) if backup.error else ()
     place = f" on {backup.replica}" if backup.replica else ""
     return [_relation_name(file) + place for file in files[:20]]

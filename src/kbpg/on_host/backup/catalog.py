@@ -32,7 +32,6 @@ _MICROSECOND = timedelta(microseconds=1)
 
 
 def format_time(time: datetime) -> str:
-    """Return a UTC time for a message."""
     return f"{time:%Y-%m-%d %H:%M:%S} UTC"
 
 
@@ -175,7 +174,6 @@ class Catalog:
         return self.histories.get(timeline, History(1))
 
     def newest_timeline(self) -> int:
-        """Return the highest timeline of which anything is known."""
         return max((1, *self.histories, *map(timeline_of, self.segments)))
 
     def backups_on(self, history: History) -> list[SeenBackup]:

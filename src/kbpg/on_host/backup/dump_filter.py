@@ -239,7 +239,6 @@ class DumpFilter:
         self.tables = 0
 
     def rewrite(self, dump: Iterator[bytes]) -> Iterator[bytes]:
-        """Yield the new script for the lines of the dump."""
         entry = b""
         definition: list[bytes] = []
         for line in join_quoted_lines(dump):

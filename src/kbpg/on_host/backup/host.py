@@ -83,7 +83,6 @@ def log(text: str) -> None:
 
 
 def timestamp() -> str:
-    """Return the current time as state files hold it."""
     return f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 

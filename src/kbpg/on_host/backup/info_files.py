@@ -33,7 +33,6 @@ def save_copies(repo: Repo) -> None:
 
 
 def find_lost(repo: Repo) -> Iterator[LostInfoFile]:
-    """Yield the info files of which the repository has no intact version."""
     if all(repo.is_empty(f"{kind}/{repo.stanza}") for kind in KINDS):
         return  # the primary creates the stanza again
     for kind in KINDS:

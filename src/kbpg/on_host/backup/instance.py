@@ -88,14 +88,12 @@ def quote_ident(text: str) -> str:
 
 
 def first_error(text: str) -> str:
-    """Return the first error in the output of psql or pg_dump."""
     lines = text.strip().splitlines() or ["the PostgreSQL client was killed"]
     errors = (found[1] for line in lines if (found := re.search("(?:ERROR|FATAL):  (.*)", line)))
     return next(errors, lines[0]).encode(errors="replace").decode()
 
 
 def psql(conninfo: str, statements: str, env: Mapping[str, str]) -> str:
-    """Run statements and return their rows."""
     argv = ["psql", "-XAtq", "-v", "ON_ERROR_STOP=1", "-d", conninfo, "-f", "-"]
     done = subprocess.run(
         argv,
@@ -139,11 +137,9 @@ class Instance:
         return cluster.conninfo(host=SOCKET, port=5432, user=host.settings().superuser, dbname=database)
 
     def execute(self, statements: str, database: str = "postgres") -> str:
-        """Run statements and return their rows as text."""
         return psql(self.conninfo(database), statements, os.environ)
 
     def query_column(self, query: str, database: str = "postgres") -> list[Any]:
-        """Return the only column of a query."""
         rows = self.execute(f"select json_agg(value) from ({query}) as rows (value)", database)  # noqa: S608
         return list(json.loads(rows or "[]"))
 
@@ -200,7 +196,6 @@ class Instance:
             host.write_durably(file, after)
 
     def fatal_error(self) -> str:
-        """Return why the server exited, from its log."""
         lines = self.log.read_text(encoding="utf-8", errors="replace").splitlines()
         errors = [found[1] for line in lines if (found := re.search(r"(?:FATAL|PANIC):  (.*)", line))]
         reasons = [each for each in errors if not each.startswith("the database system is ")]
@@ -212,7 +207,6 @@ class Instance:
             raise AgentError(f"PostgreSQL on {self.path} does not stop")
 
     def clear_recovery_settings(self) -> None:
-        """Remove the recovery settings that pgBackRest or Patroni wrote."""
         for file in (self.path / "postgresql.conf", self.path / "postgresql.auto.conf"):
             lines = file.read_bytes().splitlines(keepends=True)
             prefixes = (

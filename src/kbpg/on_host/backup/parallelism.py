@@ -36,7 +36,6 @@ STORAGE_BOX = Processes(backup=1, restore=2, wal_upload=1, wal_download=2, verif
 
 
 def processes_for(options: Mapping[str, str]) -> Processes:
-    """Return the numbers for the repository with these pgBackRest options."""
     if options.get("sftp-host", "").lower().endswith(STORAGE_BOX_DOMAIN):
         return STORAGE_BOX
     if options.get("type") == "sftp":

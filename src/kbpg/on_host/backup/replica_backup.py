@@ -39,7 +39,6 @@ def current_replicas() -> list[str]:
 
 
 def choose_replica(repo: Repo, servers: ReplicaBackups) -> str | None:
-    """Return the replica to copy the files from, if any."""
     if repo.number not in servers.repositories:
         return None
     for name in current_replicas():

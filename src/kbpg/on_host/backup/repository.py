@@ -70,8 +70,6 @@ _NO_DAMAGE = re.compile(
 
 
 class PgBackRestError(AgentError):
-    """pgBackRest failed with the exit code `code`."""
-
     def __init__(self, code: int, output: str) -> None:
         super().__init__(parse_first_error(output) or f"pgBackRest exited with code {code}")
         self.code = code
@@ -291,7 +289,6 @@ class Repo:
 
     @property
     def type(self) -> str:
-        """The repository's type in the inventory."""
         if self.number == host.settings().streamed:
             return "host"
         return self.options().get("type", "directory")

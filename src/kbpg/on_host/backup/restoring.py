@@ -225,7 +225,6 @@ def _stop_other_copies() -> None:
 
 
 def run_restore(request: RestoreCopy) -> Recovered:
-    """The job that makes the copy."""
     _stop_other_copies()
     Job(LoadSelection.command).cancel()
     copy = restored_instance()

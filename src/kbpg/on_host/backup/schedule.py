@@ -17,7 +17,6 @@ FULL_BACKUP_TOLERANCE = timedelta(hours=1)
 
 
 def last_scheduled_time(at: Sequence[str], now: datetime) -> datetime:
-    """Return the most recent of the daily times `at`."""
     today = (now.replace(hour=int(each[:2]), minute=int(each[3:]), second=0, microsecond=0) for each in at)
     return max(slot if slot <= now else slot - timedelta(days=1) for slot in today)
 
@@ -48,7 +47,6 @@ def needs_full_backup(backups: Sequence[SeenBackup]) -> bool:
 
 
 def restore_test_due(backups: Sequence[SeenBackup], settings: AgentSettings, now: datetime) -> bool:
-    """Return whether the newest backup should be tested."""
     if not backups or not settings.prove_every or not backups[-1].usable:
         return False
     interval = timedelta(seconds=settings.prove_every)

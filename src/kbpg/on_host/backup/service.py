@@ -30,8 +30,6 @@ Task = Callable[[LocalStatus | None], None]
 
 
 class Service:
-    """The tasks, and the status of the local PostgreSQL that they share."""
-
     def __init__(self) -> None:
         self._status = cluster.local_status()
         self._uploaders = [Uploader(number + 1) for number in range(host.MAX_REPOSITORIES)]

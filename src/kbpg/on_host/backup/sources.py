@@ -43,7 +43,6 @@ def conflict_marker(file: ArchivedFile) -> str:
 
 
 def parse_waldump(output: str) -> list[WalRecord]:
-    """Return the transaction ends and restore points in pg_waldump's output."""
     return [
         WalRecord(
             parse_lsn(found["lsn"]),
@@ -142,7 +141,6 @@ class WalSources:
         ]
 
     def add_files(self, paths: Iterable[Path]) -> None:
-        """Add local segments, history files and cutover markers."""
         for path in paths:
             if is_segment(path.name):
                 self._add_segment(path.name, partial(shutil.copyfile, path))

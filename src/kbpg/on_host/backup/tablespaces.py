@@ -154,7 +154,6 @@ def _rename_or_copy(source: Path, target: Path) -> None:
 
 
 def writable_directories() -> list[Path]:
-    """Return the directories that a copy may write to."""
     return [host.DATA.parent, *(real_path(Path(mount)) for mount in host.settings().mounts)]
 
 

@@ -44,8 +44,6 @@ BATCH_FILES = 64
 
 
 class Uploader:
-    """Uploads this host's waiting WAL to repository `number`."""
-
     def __init__(self, number: int) -> None:
         self.number = number
         self.error = ""

@@ -22,7 +22,6 @@ class Group:
 
 
 def group_variants(statements: Iterable[Statement]) -> dict[Statement, Group]:
-    """Return the group for each statement's `key`."""
     distinct: dict[Statement, Statement] = {}
     for statement in statements:
         known = distinct.setdefault(statement.key, statement)

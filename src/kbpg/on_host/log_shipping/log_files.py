@@ -34,7 +34,6 @@ class LogFile:
         file.seek(0)
 
     def read(self, unfinished: UnfinishedLines) -> Iterator[LogLine]:
-        """Yield the lines that were not read yet."""
         return self._read_saved() if self._is_saved else self._read_records(unfinished)
 
     def is_at(self, path: Path) -> bool:

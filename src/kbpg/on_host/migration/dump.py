@@ -42,7 +42,6 @@ _EXTENSIONS = (
 
 
 def _run(*commands: Sequence[str]) -> bytes:
-    """Run a pipeline and return its output."""
     with tempfile.TemporaryFile() as errors:
         processes: list[subprocess.Popen[bytes]] = []
         for argv in commands:

@@ -19,7 +19,6 @@ REWIND_ROLE = "rewind_user"
 
 
 def database_settings(session: SqlConnection, name: str) -> dict[str, str]:
-    """Return the value of a setting in each database that has its own."""
     query = (
         "select datname, substr(entry, strpos(entry, '=') + 1) from pg_db_role_setting, unnest(setconfig) entry,"
         " pg_database d where d.oid = setdatabase and setrole = 0 and split_part(entry, '=', 1) = {}"

@@ -143,7 +143,6 @@ class Server:
         return make_conninfo("", **{**self.parameters, "dbname": database})
 
     def open(self, database: str) -> SqlConnection:
-        """Return a new session."""
         session = SqlConnection(self.connect(database), is_external=self._is_external)
         superuser = session.connection.info.parameter_status("is_superuser") == "on"
         settings = SETTINGS | (SUPERUSER_SETTINGS if superuser else {})

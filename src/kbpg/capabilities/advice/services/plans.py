@@ -23,7 +23,6 @@ class PlannedStatement:
 
 
 def walk(node: PlanNode) -> Iterator[PlanNode]:
-    """Yield a node and all nodes below it."""
     yield node
     for child in node.get("Plans", ()):
         yield from walk(child)

@@ -142,7 +142,6 @@ def take_backup(options: Options, *, full: bool) -> int:
 
 
 def progress_callback(console: Console, runtime: Runtime, doing: str) -> OnProgress:
-    """Return a callback that shows a job's progress and remaining time."""
     return JobProgress(runtime.report, lambda text: console.show_spinner(f"{doing}: {text}")).update
 
 

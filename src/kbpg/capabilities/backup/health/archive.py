@@ -13,7 +13,6 @@ from kbpg.services.layout import PATRONI
 
 
 def check_archive_conflicts(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the hosts with segments that differ from the archived ones."""
     for host in snapshot.connected_db_hosts:
         state = backup_state(snapshot, host)
         if state and state.archive.conflicts:
@@ -22,7 +21,6 @@ def check_archive_conflicts(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_archiving_stuck(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the nodes whose archive_command fails or hangs."""
     for host in snapshot.connected_db_hosts:
         archiver = snapshot.facts.get_or_none(ArchiverFact(snapshot.context.superuser_login()), host)
         state = backup_state(snapshot, host)

@@ -87,7 +87,6 @@ def _newest_backup_times(snapshot: Snapshot) -> Iterator[tuple[str, datetime | N
 
 
 def check_backup_age(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the repositories whose newest backup is older than the schedule allows."""
     backup = snapshot.inventory.backup
     for name, ended in _newest_backup_times(snapshot):
         age = datetime.now(UTC) - ended if ended else timedelta()
@@ -101,7 +100,6 @@ def check_backup_age(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def _longest_backup_interval(at: tuple[str, ...]) -> timedelta:
-    """Return the longest interval between two backups in a daily schedule."""
     minutes = sorted(int(each[:2]) * 60 + int(each[3:]) for each in at)
     following = [*minutes[1:], minutes[0] + 24 * 60]
     return timedelta(minutes=max(b - a for a, b in zip(minutes, following, strict=True)))
@@ -141,7 +139,6 @@ def _supersedes_damaged_backup(later: SeenBackup, damaged: SeenBackup) -> bool:
 
 
 def check_page_checksum_errors(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the relations in which the newest backups found page checksum errors."""
     found = backup_state(snapshot, snapshot.primary)
     for relation in dict.fromkeys(found.corrupt if found else ()):
         yield Observation(CLUSTER, relation, subject=relation)

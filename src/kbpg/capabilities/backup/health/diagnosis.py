@@ -32,7 +32,6 @@ def _unfinished_restore(snapshot: Snapshot) -> Cutover | None:
 
 
 def check_interrupted_restore(snapshot: Snapshot) -> Iterable[Observation]:
-    """Report a restore that was interrupted during its cutover."""
     try:
         change = _unfinished_restore(snapshot)
     except DamagedRestoreState as error:

@@ -117,7 +117,6 @@ def back_up(
 
 
 def check_wal_archiving(runtime: Runtime) -> None:
-    """Verify that a WAL segment reaches every repository."""
     agent.call_agent(_primary_host(runtime), CheckArchiving(), backup_container_name(runtime.context))
 
 

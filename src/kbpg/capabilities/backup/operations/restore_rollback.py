@@ -60,8 +60,6 @@ COPY_LOST = "the restored copy is lost, because Patroni has begun to make it a r
 
 
 class CutoverGuard:
-    """A handle on the guard script that runs on the copy's host."""
-
     def __init__(self, host: str, process: BackgroundProcess) -> None:
         self._host = host
         self._process = process

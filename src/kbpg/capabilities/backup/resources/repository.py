@@ -66,8 +66,6 @@ class StanzasFact(ShellFact[Mapping[str, bytes]]):
 
 
 class ReadableBackups(Requirement):
-    """The backups already in a repository can be read with the current backup key."""
-
     def __init__(self, context: Context, path: str) -> None:
         self.id = f"backups:{path}"
         self._path = path

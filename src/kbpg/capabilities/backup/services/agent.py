@@ -107,7 +107,6 @@ def login_roles(credentials: Credentials, live: Mapping[str, Mapping[str, Any]])
 
 
 def describe_recovery(recovered: Recovered) -> list[str]:
-    """Return where recovery stopped, and any warnings, from the result of a restore job."""
     line = f"recovered to LSN {recovered.lsn} on timeline {recovered.timeline}"
     if recovered.last_commit:
         line += f"; last commit: {format_time(datetime.fromisoformat(recovered.last_commit).astimezone(UTC))}"

@@ -270,7 +270,6 @@ class Stanza:
 
 
 def parse_stanzas(info: Iterable[Mapping[str, Any]]) -> list[Stanza]:
-    """Parse the output of `pgbackrest info --output=json`."""
     return [_parse_stanza(each) for each in info]
 
 

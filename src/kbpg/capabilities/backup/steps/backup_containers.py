@@ -212,7 +212,6 @@ def _backup_file_resource(directory: str, name: str, content: bytes) -> File:
 
 
 def repositories_reachable_probe(context: Context) -> Probe:
-    """Return the probe that the primary's backup agent has read every repository."""
     node = NodeFact(context.inventory.ports.patroni)
     state = BackupStateFact(context.inventory.cluster.base_dir)
 

@@ -71,7 +71,6 @@ def apply_step(runtime: Runtime, step: Step, hosts: Sequence[str] = ()) -> None:
 def apply_stages(
     runtime: Runtime, number: int, only: Sequence[StageId] = (), hosts: Sequence[str] = ()
 ) -> None:
-    """Apply the step with this number, or `only` these stages of it."""
     step = all_steps(runtime.context.capabilities)[number]
 
     def stages(context: Context) -> Sequence[Stage]:

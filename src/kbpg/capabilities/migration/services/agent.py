@@ -30,7 +30,6 @@ def _program() -> bytes:
 
 
 def install_agent(host: Writer, container: str = PATRONI) -> AgentClient:
-    """Put the agent into the container's temporary directory."""
     inside = ["docker", "exec", "--interactive", container]
     host.run([*inside, "sh", "-c", 'cat > "$0.$$" && mv "$0.$$" "$0"', PROGRAM], stdin=_program())
     return AgentClient("migration agent", host, [*inside, "python3", PROGRAM])
@@ -68,14 +67,12 @@ def report_verification(found: Verified, report: Callable[[str], None]) -> None:
 
 
 def local_server(context: Context) -> dict[str, str]:
-    """Return the libpq parameters for the superuser on the agent's own node."""
     port = context.inventory.ports.postgresql
     user = context.credentials.superuser
     return {"host": "/var/run/postgresql", "port": str(port), "user": user, "dbname": "postgres"}
 
 
 def remote_primary(context: Context, hosts: Sequence[str]) -> dict[str, str]:
-    """Return the libpq parameters for whichever of these hosts is the primary."""
     verified = {"sslmode": "verify-full", "sslrootcert": f"{CONTAINER_CONFIG_DIR}/tls/ca.crt"}
     return {
         **local_server(context),

@@ -158,8 +158,6 @@ class Upgrade:
         }
 
     def with_host(self, host: str, major: int) -> Upgrade:
-        """Return the state in which `host` belongs to the cluster of this version."""
-
         def assign(side: Side) -> Side:
             others = tuple(name for name in side.hosts if name != host)
             return replace(side, hosts=(*others, host) if side.major == major else others)
