@@ -14,7 +14,7 @@ import subprocess
 from functools import cache
 from pathlib import Path
 
-RELEASE = "0.8.0"
+RELEASE = "0.9.0"
 HASH_LENGTH = 8
 GIT_TIMEOUT = 10
 PACKAGE = Path(__file__).parents[1]
