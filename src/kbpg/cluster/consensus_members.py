@@ -21,7 +21,6 @@ membership change, or the first entry of a new leader, is uncommitted (`__change
 
 
 def read_consensus(runtime: Runtime) -> Consensus:
-    """Query the member on every connected db host."""
     context = runtime.context
     return consensus_state(
         runtime.refresh_facts(dict.fromkeys(context.topology.voters, (member_status_fact(context),))), context

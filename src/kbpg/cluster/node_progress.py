@@ -58,8 +58,6 @@ def poll_while_advancing(runtime: Runtime, hosts: Collection[str], seconds: floa
 
 
 class _Attempts:
-    """What has been seen of one activity on one node."""
-
     def __init__(self, limit: int = MAX_ATTEMPTS) -> None:
         self._limit = limit
         self._positions: dict[int, set[int]] = defaultdict(set)

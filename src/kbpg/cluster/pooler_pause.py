@@ -77,8 +77,6 @@ _RESUME_SCRIPT = load_host_script("resume-pgbouncer.sh")
 
 
 class PauseGuard:
-    """A handle on the guard script that runs on one proxy."""
-
     def __init__(self, holding: BackgroundProcess) -> None:
         self._holding = holding
 
@@ -222,7 +220,6 @@ def transaction_timeout(context: Context, server_connections: int) -> float:
 
 
 def proxies_with_running_pgbouncer(runtime: Runtime, without: Iterable[str] = ()) -> list[str]:
-    """Return the connected proxies whose PgBouncer is running, except those in `without`."""
     fact: ContainersFact = PROXY_CONTAINERS
     names = [
         name for name in runtime.context.proxy_names if name in runtime.hosts and name not in set(without)

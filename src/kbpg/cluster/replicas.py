@@ -473,7 +473,6 @@ class DirectorySpaceFact(ShellFact[tuple[int, int]]):
 
 
 def recovery_state_fact(context: Context) -> RowsFact:
-    """Return the query for whether a node is in recovery, and for its system identifier."""
     return RowsFact(context.superuser_login(), "recovery state", _RECOVERY_STATE_QUERY, live=True)
 
 
@@ -539,7 +538,6 @@ class ReplicaInspector:
         )
 
     def member_statuses(self, runtime: Runtime) -> dict[str, ConsensusMember]:
-        """Return the status of the members that responded to the last `read_state`."""
         return dict(consensus_state(runtime.facts, self._context).responding_members)
 
     def _can_connect_to_primary(self, runtime: Runtime, leader: str) -> bool:

@@ -13,7 +13,6 @@ _CLIENTS = f"select distinct host(client_addr) from pg_stat_activity where usena
 
 
 def rewind_clients_fact(context: Context) -> RowsFact:
-    """Return the query for the addresses of the nodes that are being rewound from a primary."""
     return RowsFact(context.superuser_login(), "rewinds", _CLIENTS, live=True)
 
 

@@ -26,8 +26,6 @@ _CHECK_PARAMETERS = load_host_script("check-parameters.sh")
 
 @dataclass(frozen=True)
 class FailedStartsFact(ShellFact[Sequence[Sequence[str]]]):
-    """The `failed_starts` in the log of Patroni's container."""
-
     key = "failed starts"
     live = True
     script = f"{shlex.join(logs_command(PATRONI, '--tail', '1000'))} 2>&1; true"

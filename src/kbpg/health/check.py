@@ -100,7 +100,6 @@ CheckFunction = Callable[[Snapshot], Iterable[Observation]]
 
 
 def observe_problems(*kinds: ProblemKind) -> CheckFunction:
-    """Return a check function that reports the assessment's problems of these kinds, and adds nothing."""
     return lambda snapshot: [
         Observation(each.host, str(each), subject=each.peer) for each in snapshot.health.of_kind(*kinds)
     ]

@@ -29,8 +29,6 @@ MAX_DATABASE_LOGINS = 8
 
 
 class QueryBatch:
-    """Queries in progress."""
-
     def __init__(self) -> None:
         self._jobs: list[_QueryJob] = []
         self._logins = threading.Semaphore(MAX_DATABASE_LOGINS)

@@ -389,9 +389,7 @@ class RepairPrompter(Protocol):
         """Show what will be done and its risk; return whether to proceed."""
         ...
 
-    def report_attempt(self, attempt: RepairAttempt) -> None:
-        """Report a finished repair, successful or not."""
-        ...
+    def report_attempt(self, attempt: RepairAttempt) -> None: ...
 
 
 @dataclass
@@ -464,7 +462,6 @@ def _unresolved_finding_keys(diagnosis: Diagnosis) -> set[tuple[str, str, str]]:
 
 
 def _next_repairable_finding(diagnosis: Diagnosis, tried: set[RepairKey]) -> Finding | None:
-    """Return the worst finding with a repair that has not been tried on its host."""
     for finding in diagnosis.findings:
         if finding.repair and _repair_key(finding.repair) not in tried:
             return finding

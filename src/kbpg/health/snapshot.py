@@ -144,7 +144,6 @@ class Snapshot:
         return self.facts.get_or_none(fact, host) if self.facts.was_queried(fact, host) else None
 
     def on_nodes[T](self, fact: Fact[T]) -> dict[str, T]:
-        """Return the fact's value on each db host where it is known."""
         found = {name: self.facts.get_or_none(fact, name) for name in self.connected_db_hosts}
         return {name: value for name, value in found.items() if value is not None}
 
@@ -187,7 +186,6 @@ class Snapshot:
         return self.container_state(host, container) == "running"
 
     def is_recently_started(self, host: str, container: str) -> bool:
-        """Return whether the container started less than `STARTUP_GRACE` seconds ago."""
         found = (self.containers(host) or {}).get(container)
         if found is None or self.taken is None:
             return False
@@ -223,7 +221,6 @@ class Snapshot:
 
     @property
     def primaries(self) -> list[str]:
-        """Return the hosts whose Patroni reports them as the primary."""
         return [name for name, node in self.on_nodes(self.ask.node).items() if node.is_primary]
 
     @property

@@ -116,6 +116,5 @@ def write_password_file(context: Context, host: Writer) -> str:
 
 
 def _format_pgpass_line(password: Secret) -> str:
-    """Return a libpq password file line that matches every server."""
     escaped = password.reveal().replace("\\", "\\\\").replace(":", "\\:")
     return f"*:*:*:*:{escaped}\n"

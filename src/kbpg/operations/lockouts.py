@@ -77,8 +77,6 @@ def _parse_proc_address(text: str) -> Address:
 
 @dataclass(frozen=True)
 class RoleClientsFact(ConsoleFact[Collection[str]]):
-    """The addresses of a role's PgBouncer clients."""
-
     role: str
 
     def read(self, console: AdminConsole) -> Collection[str]:

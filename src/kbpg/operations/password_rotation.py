@@ -219,7 +219,6 @@ def _switch_application_passwords(sites: Sequence[RotatingSite], names: Collecti
 
 
 def _needs_pause(sites: Sequence[RotatingSite], keys: Collection[str]) -> bool:
-    """Return whether a role that has clients still has its old password."""
     source = sites[0].runtime
     credentials = sites[0].runtime.context.credentials
     in_use = {pool.name for each in sites for pool in pools_in_use(each.runtime, keys)} if keys else set()

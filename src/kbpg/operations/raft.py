@@ -302,8 +302,6 @@ def patroni_container_state(containers: Mapping[str, Mapping[str, Any]] | None) 
 
 
 class Rebuild:
-    """Rebuilds the Raft cluster on the connected hosts."""
-
     def __init__(self, runtime: Runtime, without: tuple[str, ...] = ()) -> None:
         self.runtime = runtime
         self._context = runtime.context

@@ -44,8 +44,6 @@ class ReplaceCaPhase(Phase):
 
 
 class SiteSession(Protocol):
-    """The command's session at one site, which holds the lock on its hosts."""
-
     def create_runtime(self, context: Context) -> Runtime: ...
 
     def mask(self, secrets: Iterable[Secret]) -> None:
@@ -61,8 +59,6 @@ class SiteSession(Protocol):
 
 
 class Operator(Protocol):
-    """The ways to inform the person who runs the command."""
-
     def announce(self, title: str) -> None: ...
 
     def warn(self, text: str) -> None: ...

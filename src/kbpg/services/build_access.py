@@ -42,7 +42,6 @@ class BuildAccessFact(ShellFact[list[str]]):
 
 
 def export_command(variables: Mapping[str, str]) -> str:
-    """Return a line of shell that sets these environment variables."""
     return (
         shlex.join(["export", *(f"{name}={value}" for name, value in variables.items())])
         if variables

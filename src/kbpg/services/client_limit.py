@@ -21,7 +21,6 @@ CLIENT_ROUNDING = 1000
 
 
 def client_limit_facts(inventory: Inventory) -> tuple[Fact[object], ...]:
-    """Return what `client_limit` needs to know about the proxy."""
     return () if inventory.pgbouncer.max_client_connections else (HardwareFact(), SystemFact())
 
 

@@ -259,7 +259,6 @@ def format_sqlalchemy_url(to: Endpoint) -> str:
 
 
 def format_django_settings(to: Endpoint) -> str:
-    """Return DATABASES for Django's settings."""
     options = "".join(
         f"\n            {_json_literal(name)}: {_json_literal(text)},"
         for name, text in _libpq_options(to).items()
@@ -324,7 +323,6 @@ def _rails_settings(to: Endpoint) -> list[str]:
 
 
 def format_php_pdo(to: Endpoint) -> str:
-    """Return the expression that connects with PHP's PDO."""
     options = ["PDO::ATTR_ERRMODE => PDO::ERRMODE_EXCEPTION", f"PDO::ATTR_TIMEOUT => {to.connect_timeout}"]
     if to.pooled:
         # PDO deallocates prepared statements with SQL, but PgBouncer has renamed them, so the transaction aborts
@@ -337,7 +335,6 @@ def format_php_pdo(to: Endpoint) -> str:
 
 
 def format_perl_dbi(to: Endpoint) -> str:
-    """Return the expression that connects with Perl's DBI and DBD::Pg."""
     options = ["RaiseError => 1", "AutoCommit => 1"]
     if to.pooled:
         options.append("pg_server_prepare => 0")  # for the same reason as in PHP

@@ -17,7 +17,6 @@ PortState = Literal["open", "refused", "timeout"]
 
 
 def is_listening(host: Reader, address: str, port: int, timeout: float = 3.0) -> bool:
-    """Return whether `host` can connect to that port."""
     try:
         host.open_tcp(port, address=address, timeout=timeout).close()
     except ConnectionError, TimeoutError:
@@ -47,8 +46,6 @@ def required_ports(inventory: Inventory, source: Host, target: Host) -> tuple[in
 
 @dataclass(frozen=True)
 class ConnectivityFact(CallFact[Mapping[Endpoint, PortState]]):
-    """The result of a connection attempt from this host to each endpoint."""
-
     endpoints: tuple[Endpoint, ...]
     key = "connectivity"
 
@@ -89,8 +86,6 @@ class FirewallNameFact(ShellFact[str]):
 
 @dataclass(frozen=True)
 class BlockedPorts:
-    """Ports of a host that `source` needs and cannot reach."""
-
     source: Host
     ports: tuple[int, ...]
 

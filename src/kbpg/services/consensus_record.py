@@ -40,7 +40,6 @@ def other_store(store: ConsensusName) -> ConsensusName:
 
 
 def record_facts(context: Context) -> tuple[Fact[object], ...]:
-    """Return what `find_record` needs from each db host."""
     return CONSENSUS_STATE.fact(context), cluster_record_fact(context.inventory)
 
 

@@ -146,8 +146,6 @@ def _parse_inspect_output(output: Output) -> list[dict[str, Any]]:
 
 @dataclass(frozen=True)
 class ContainersFact(ShellFact[Mapping[str, Mapping[str, Any]]]):
-    """The containers called `names`, as `docker inspect` shows them, by name."""
-
     names: tuple[str, ...]
     kind: ClassVar[str] = "docker"
     asks_docker = True

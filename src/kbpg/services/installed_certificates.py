@@ -34,7 +34,6 @@ def installed_tls_fact(context: Context, host: str, name: str) -> FileFact:
 
 
 def certificate_facts(context: Context) -> FactsByHost:
-    """Return the facts that the functions below need."""
     return {
         name: (
             installed_tls_fact(context, name, CERTIFICATE),
@@ -62,7 +61,6 @@ def _verifies(trusted: Sequence[x509.Certificate], chain: Sequence[x509.Certific
 
 
 def host_certificates(context: Context, facts: Facts) -> dict[str, x509.Certificate]:
-    """Return the certificate of each host that has one."""
     chains = {name: _installed(context, facts, name, CERTIFICATE) for name in context.host_names}
     return {name: chain[0] for name, chain in chains.items() if chain}
 

@@ -126,7 +126,6 @@ class Layout:
         return f"{self.monitoring_dir}/{container.removeprefix('kbpg-')}"
 
     def loaded_config_marker(self, container: str) -> str:
-        """The marker file that records which configuration `container` has loaded."""
         return f"{self.markers_dir}/{container}"
 
 

@@ -207,8 +207,6 @@ class Hardware:
 
 @dataclass(frozen=True)
 class HardwareFact(ShellFact[Hardware]):
-    """The memory and CPU cores that this host may use."""
-
     @property
     def script(self) -> str:
         """Print total memory, the number of cores, and the memory limits of cgroup v2 and v1."""

@@ -48,7 +48,6 @@ def membership_facts(context: Context) -> FactsByHost:
 
 
 def find_unlisted_hosts(context: Context, facts: Facts) -> list[UnlistedHost]:
-    """Return the unlisted hosts, sorted by address, from the results of `membership_facts`."""
     inventory = context.inventory
     db = set[str]()
     proxies = set[str]()

@@ -33,7 +33,6 @@ def _with_parameters(inventory: Inventory, parameters: dict[str, Parameter]) -> 
 
 
 def node_parameters(inventory: Inventory, name: str) -> dict[str, Parameter]:
-    """Return the parameters with which a node overrides the cluster's."""
     host = _replica(inventory, name)
     if host is None:
         return {}

@@ -338,8 +338,6 @@ class NoConfiguration(NotKnown):
 
 @dataclass(frozen=True)
 class ConfigFact(RestFact[Mapping[str, Any]]):
-    """Patroni's dynamic configuration."""
-
     port: int
     path: str = "/config"
     live = True

@@ -247,8 +247,6 @@ class ConsoleFact[T](CallFact[T]):
 
 
 class PoolerConfigFact(ConsoleFact[Mapping[str, str]]):
-    """The settings in effect."""
-
     def read(self, console: AdminConsole) -> Mapping[str, str]:
         return merge_settings(console.show("CONFIG"))
 

@@ -44,7 +44,6 @@ class ConsensusMember:
 
     @property
     def member_count(self) -> int:
-        """Return the number of members, according to this one."""
         return len(self.partners) + 1
 
     @property

@@ -16,7 +16,6 @@ def serving_context(context: Context, facts: Facts) -> Context:
 
 
 def effective_context_facts(context: Context) -> tuple[Fact[object], ...]:
-    """Return what `effective_context` needs from each db host."""
     return (*record_facts(context), UPGRADE_STATE.fact(context))
 
 

@@ -26,8 +26,6 @@ class RolesFact(SqlFact[Mapping[str, Mapping[str, Any]]]):
 
 @dataclass(frozen=True)
 class RowsFact(SqlFact[tuple[tuple[Any, ...], ...]]):
-    """The unprocessed rows of one query."""
-
     login: Login
     name: str
     sql: str

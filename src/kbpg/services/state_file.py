@@ -53,7 +53,6 @@ class StateFile:
         return runtime.refresh_facts({name: queries[name] for name in queries if name in runtime.hosts})
 
     def hosts_having(self, context: Context, facts: Facts) -> list[str]:
-        """Return the hosts that are known to have the file."""
         return [name for name in self.facts_by_host(context) if facts.get_or_none(self.fact(context), name)]
 
     def copies[State](

@@ -59,7 +59,6 @@ def _tls_mode_fact(context: Context) -> TlsFact:
 
 
 def tls_mode_facts(context: Context) -> dict[str, list[Fact[object]]]:
-    """Return, by host, the facts that show which TLS modes its files were written for."""
     return {host.name: [_tls_mode_fact(context)] for host in context.inventory.hosts}
 
 

@@ -20,8 +20,6 @@ CONNECT_TIMEOUT = 1.5
 
 @dataclass(frozen=True)
 class AddressesFact(ShellFact[Mapping[str, str]]):
-    """The host's IPv4 addresses, each with its interface."""
-
     live = True
     script = "PATH=$PATH:/usr/sbin:/sbin ip -o -4 addr show"
 
@@ -145,7 +143,6 @@ def foreign_holder(context: Context, facts: Facts) -> Machine | None:
 
 
 def holders(context: Context, facts: Facts) -> list[str]:
-    """Return the proxies that are known to have the virtual IP address."""
     address = context.inventory.cluster.virtual_ip
     return [
         name for name in context.proxy_names if address in (facts.get_or_none(AddressesFact(), name) or {})

@@ -51,8 +51,6 @@ STOP_TIMEOUT = 15
 
 @dataclass(frozen=True)
 class StoreStages:
-    """What a consensus store adds to step 02."""
-
     context: Context
 
     def directories(self) -> Sequence[str]:

@@ -39,6 +39,5 @@ class InstallHooks(Hooks):
 
 
 def capability_stages(context: Context, hook: Callable[[InstallHooks], Stages]) -> Iterator[Stage]:
-    """Yield the stages that the capabilities add through this hook."""
     for hooks in context.capabilities.hooks(InstallHooks):
         yield from hook(hooks)(context)

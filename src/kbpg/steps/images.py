@@ -33,7 +33,6 @@ PROMETHEUS_IMAGE = "kbpg-prometheus:latest"
 
 
 def patroni_image(context: Context) -> ImageSpec:
-    """Return the image with PostgreSQL, pgvector, Python and Patroni."""
     inventory = context.inventory
     name = patroni_image_name(inventory.versions.postgresql)
     spec = _image_spec(context, name, "patroni/Dockerfile.j2")

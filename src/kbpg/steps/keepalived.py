@@ -159,8 +159,6 @@ def _reload(runtime: Runtime) -> None:
 
 
 class KeepalivedRemoved(RemovedContainers):
-    """keepalived is not installed."""
-
     def __init__(self, context: Context) -> None:
         paths = host_paths(context)
         super().__init__(context, f"container:{KEEPALIVED}", [KEEPALIVED], (paths.keepalived_dir,))

@@ -153,7 +153,6 @@ class ConfigDirectory:
         )
 
     def configuration(self, *contents: bytes, revision: str = "") -> ContainerConfiguration:
-        """Return the configuration that consists of these contents and the TLS files."""
         tls = tls_file_contents(self.context, self.host, bundle=self.bundle)
         digest = combined_digest([*contents, *tls.values()], revision=revision)
         return ContainerConfiguration(self.container, self.marker, digest)

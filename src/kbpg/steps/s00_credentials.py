@@ -49,8 +49,6 @@ HOST_CERTIFICATE_FILE = "server.crt"
 
 @dataclass(frozen=True)
 class StoredFact(LocalFact[StoredCertificates]):
-    """The contents of the certificate directory on the controller."""
-
     directory: Path
 
     @classmethod

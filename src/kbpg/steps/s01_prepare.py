@@ -95,7 +95,6 @@ def _configuration_copies(context: Context, host: Host) -> list[Resource]:
 
 
 def host_requirements(context: Context, host: Host) -> HostRequirements:
-    """Return the ports, open files and directories that the host's role requires."""
     paths = host_paths(context)
     inventory = context.inventory
     ports: list[RequiredPort] = []

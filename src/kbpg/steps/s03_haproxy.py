@@ -260,7 +260,6 @@ class _PrimaryRouteProbe(Probe):
 
 
 def primary_route_probe(context: Context, proxy: str) -> Probe:
-    """Return the probe that this proxy's primary port reaches a writable PostgreSQL."""
     user = context.credentials.superuser
     port = context.inventory.ports.primary
     login = context.make_login(user, "superuser_password", "postgres", port)

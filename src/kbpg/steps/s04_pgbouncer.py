@@ -161,7 +161,6 @@ def _scripts(inventory: Inventory) -> list[StartupScript]:
 
 
 def _process_files(directory: ConfigDirectory) -> list[File]:
-    """Return the settings in which several processes differ."""
     inventory = directory.context.inventory
     if inventory.pgbouncer.processes == 1:
         return []
@@ -331,8 +330,6 @@ def _reload_and_wait_for_sslmode(context: Context, runtime: Runtime) -> None:
 
 @dataclass(frozen=True)
 class _ServerTls:
-    """How PgBouncer connects to PostgreSQL."""
-
     sslmode: str
     presents_certificate: bool
 
@@ -346,7 +343,6 @@ def _current_server_tls(context: Context, runtime: Runtime) -> _ServerTls:
 
 
 def pgbouncer_query_probe(context: Context, proxy: str) -> Probe:
-    """Return the probe that this proxy's PgBouncer serves a query from the auth role."""
     login = context.make_login(
         POOLER_ROLE, "pgbouncer_password", "postgres", context.inventory.ports.pgbouncer
     )

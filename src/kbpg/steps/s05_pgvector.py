@@ -85,7 +85,6 @@ def application_role(context: Context) -> Resource:
 
 
 def database_stages(context: Context) -> Iterator[Stage]:
-    """Yield the stages for the databases, their schemas and extensions, and privileges."""
     inventory = context.inventory
     yield Stage("databases", on_cluster(*[Database(context, each) for each in inventory.all_databases]))
     # For `kbpg queries` and other readers; it covers the statements of all databases

@@ -33,12 +33,10 @@ def on_controller(*resources: Resource) -> tuple[Placed, ...]:
 def per_host[H: Host](
     context: Context, hosts: Iterable[H], resources_of: Callable[[Context, H], Iterable[Resource]]
 ) -> tuple[Placed, ...]:
-    """Place each host's own resources on it."""
     return tuple(Placed(host.name, resource) for host in hosts for resource in resources_of(context, host))
 
 
 def probes(
     context: Context, names: Iterable[str], probe_of: Callable[[Context, str], Resource]
 ) -> tuple[Placed, ...]:
-    """Place each host's own probe on it."""
     return tuple(Placed(name, probe_of(context, name)) for name in names)

@@ -29,8 +29,6 @@ PORT_CONNECT_TIMEOUT = 1.5
 
 @dataclass(frozen=True)
 class PortFact(CallFact[bool]):
-    """Whether a port on the host's cluster address accepts connections."""
-
     port: int
     live = True
 
@@ -75,8 +73,6 @@ class PostgresStatus:
 
 @dataclass(frozen=True)
 class PostgresFact(SqlFact[PostgresStatus]):
-    """PostgreSQL's status and replication connections."""
-
     login: Login
     live = True
 
@@ -142,7 +138,6 @@ class AssessmentQueries:
 
     @classmethod
     def for_nodes(cls, context: Context) -> AssessmentQueries:
-        """Return the queries for what each node reports about itself."""
         node = NodeFact(context.inventory.ports.patroni)
         store = consensus_store(context)
         postgres = PostgresFact(context.superuser_login())

@@ -304,7 +304,6 @@ def _servers_up(servers: Sequence[Server] | None, proxy: str) -> tuple[str, ...]
 
 
 def held_databases(console: PgBouncerStatus) -> list[str]:
-    """Return PgBouncer's paused and disabled databases."""
     held = (str(row["name"]) for row in console.databases if _sum_columns([row], "paused", "disabled"))
     return list(dict.fromkeys(held))
 

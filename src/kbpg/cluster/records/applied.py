@@ -98,8 +98,6 @@ class Revision(BaseModel):
 
 
 class SecretHistory(BaseModel):
-    """The fingerprints of one secret, and who changed it last."""
-
     current: str
     superseded: list[str]
     changed_by: str

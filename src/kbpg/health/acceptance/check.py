@@ -35,7 +35,6 @@ class CheckVerdict:
 def verdict_from_problems(
     problems: list[str], summary: str, evidence: list[str], **figures: float
 ) -> CheckVerdict:
-    """Return a failure that lists `problems` if there are any, otherwise a pass with `summary`."""
     if problems:
         if len(problems) == 1:
             return CheckVerdict(CheckOutcome.FAILED, problems[0], tuple(evidence), figures)

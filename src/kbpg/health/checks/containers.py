@@ -165,7 +165,6 @@ def _is_error_line(line: str) -> bool:
 
 
 def check_unmanaged_containers(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the containers that were started manually."""
     for host, name, state in _expected_container_states(snapshot):
         if state != "missing" and LABEL_SPEC not in _container_labels(snapshot, host, name):
             yield Observation(

@@ -116,7 +116,6 @@ def check_primary_disagreement(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_postgres_running(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the nodes on which Patroni responds but PostgreSQL is not running."""
     for host, node in snapshot.on_nodes(snapshot.ask.node).items():
         if node.is_running or node.state == CLONING_STATE or is_rejoining(snapshot, host):
             continue

@@ -478,7 +478,6 @@ def check_pgvector_installed(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def _installed_pgvector_versions(snapshot: Snapshot) -> dict[str, str | None]:
-    """Return the pgvector version in the database for each node that responded."""
     known = snapshot.on_nodes(snapshot.ask.extensions)
     return {host: dict(rows).get("vector") for host, rows in known.items()}
 

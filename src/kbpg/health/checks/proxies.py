@@ -99,7 +99,6 @@ def _format_patroni_probe_command(snapshot: Snapshot, proxy: str, host: str, pat
 
 
 def _format_enable_server_command(snapshot: Snapshot, proxy: str, server: Server) -> str:
-    """Return a command that returns a server to service, under HAProxy's health checks."""
     ready = f"set server {server.proxy}/{server.name} state ready"
     spoken = f"echo {ready} | socat - UNIX-CONNECT:/run/haproxy/admin.sock"
     return snapshot.format_ssh_command(proxy, f"docker exec {HAPROXY} sh -c", spoken)

@@ -132,7 +132,6 @@ def check_quorum(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_isolated_members(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the members that have no quorum while other members do."""
     seen = snapshot.health.state.store
     others = ", ".join(seen.hosts_with_quorum)
     for problem in snapshot.health.of_kind(rules.MEMBER_ISOLATED):

@@ -204,7 +204,6 @@ def find_raft_log_error(snapshot: Snapshot, host: str) -> tuple[str, tuple[str, 
 
 
 def strip_log_prefix(line: str) -> str:
-    """Return a log line's message without its timestamp, process id and level."""
     found = re.search(r"(?:FATAL|ERROR|PANIC|LOG|WARNING|CRITICAL|INFO|DETAIL|HINT):\s+(.*)", line)
     return (found[1] if found else line).strip()
 

@@ -291,7 +291,6 @@ def check_replicas_streaming(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def _format_tcp_test_command(snapshot: Snapshot, host: str) -> str:
-    """Return a command that tests the TCP connection from the replica to the primary's PostgreSQL."""
     address = snapshot.inventory.host(snapshot.primary or host).address
     port = snapshot.inventory.ports.postgresql
     return snapshot.format_ssh_command(host, f"timeout 3 bash -c '</dev/tcp/{address}/{port}'")

@@ -10,8 +10,6 @@ from kbpg.services.files import FileFact
 
 
 class HostFiles:
-    """The files at `paths` on all `hosts`, read with one query per host."""
-
     def __init__(self, hosts: Mapping[str, Reader], paths: Iterable[str]) -> None:
         known = FactStore()
         gather(hosts, known, dict.fromkeys(hosts, tuple(map(FileFact, paths))))

@@ -63,8 +63,6 @@ class PoolerCanPresentCertificate(Requirement):
 
 @dataclass(frozen=True)
 class LdapSupportFact(ShellFact[bool]):
-    """Whether PostgreSQL in an image was built with LDAP."""
-
     image: str
     major: int
     asks_docker = True

@@ -18,8 +18,6 @@ TRUSTED_FILE, REVOKED_FILE = "clients.crt", "revoked.crt"
 
 @dataclass(frozen=True)
 class StoredClientsFact(LocalFact[ClientCertificates]):
-    """The controller's copy."""
-
     directory: Path
 
     def read(self) -> ClientCertificates:

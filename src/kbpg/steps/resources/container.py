@@ -39,14 +39,11 @@ from kbpg.steps.resources.files import File
 
 @dataclass(frozen=True)
 class ContainerConfiguration:
-    """A container's reloadable configuration: the container's name, the marker's path, and a digest of its files."""
-
     container: str
     marker: str
     digest: str
 
     def marker_content(self, container: str) -> bytes:
-        """Return the marker's content once the container with this id has loaded the configuration."""
         return f"config={self.digest} container={container[:12]}\n".encode()
 
 
@@ -71,7 +68,6 @@ def docker_logs_command(name: str, *options: str) -> list[str]:
 
 
 def filter_log_tail(text: str, lines: int) -> list[str]:
-    """Return at most the last `lines` lines of `text`, without connection messages."""
     return [line for line in text.strip().split("\n") if line and not _CONNECTION_LOG_LINE.search(line)][
         -lines:
     ]
@@ -143,7 +139,6 @@ class DockerHealthCheck:
 
 
 def parse_health_check(config: Mapping[str, Any]) -> DockerHealthCheck | None:
-    """Return the health check in `Config` of `docker inspect`."""
     check = config.get("Healthcheck") or {}
     kind, *words = check.get("Test") or ["NONE"]
     if kind == "NONE":
@@ -620,7 +615,6 @@ class LoadedConfiguration(Resource):
         runtime.host.write(self.config.marker, self.config.marker_content(running), owner="0:0", mode=0o600)
 
     def may_have_unloaded_files(self, facts: Facts) -> bool:
-        """Return whether files may have been written since the last reload."""
         return facts.get_or_none(self._marker) is None
 
     def load_certificate(self, runtime: Runtime, *, is_stale: bool) -> None:

@@ -261,14 +261,11 @@ class Database(PrimaryResource):
 
 
 def schemas_fact(context: Context, database: str) -> RowsFact:
-    """Return the fact that lists the schemas of `database` and their owners."""
     query = "select nspname, pg_get_userbyid(nspowner) from pg_catalog.pg_namespace"
     return RowsFact(context.superuser_login(database), "schemas", query)
 
 
 class Schema(PrimaryResource):
-    """A schema in `database`, owned by `owner`."""
-
     def __init__(self, context: Context, database: str, name: str, owner: str) -> None:
         super().__init__(context, database)
         self.id = f"schema:{database}.{name}"
@@ -299,7 +296,6 @@ select substring(query_to_xml(
 
 
 def extensions_fact(context: Context, database: str) -> RowsFact:
-    """Return the fact that lists the extensions of `database` and their versions."""
     query = "select extname, extversion from pg_catalog.pg_extension"
     return RowsFact(context.superuser_login(database), "extensions", query)
 
@@ -441,7 +437,6 @@ class UnmanagedObjects(PrimaryResource):
         raise Refused("databases and roles are never dropped")
 
     def list_databases_and_roles(self, facts: Facts) -> tuple[list[str], list[str]]:
-        """Return the names of the databases and of the roles that are not in the inventory."""
         try:
             leader = self.find_primary(facts)
             names = [str(row[0]) for row in facts.get(self._databases, leader)]

@@ -181,7 +181,6 @@ def load_balancer_networks(inventory: Inventory) -> list[Network]:
 
 
 def rules_path(inventory: Inventory) -> str:
-    """Return the path of the rules file that is loaded at boot."""
     return f"{Layout(inventory.cluster.base_dir).state_dir}/firewall.nft"
 
 
@@ -240,7 +239,6 @@ def parse_nft_listing(text: str) -> tuple[str, ...]:
 
 
 def allowed_sources_by_port(lines: Iterable[str]) -> dict[int, str]:
-    """Return the allowed sources of each restricted port."""
     let: dict[int, list[str]] = {}
     closed: dict[int, str] = {}
     for line in lines:
@@ -411,8 +409,6 @@ class LoadedRules:
 
 @dataclass(frozen=True)
 class RulesFact(ShellFact[LoadedRules]):
-    """The rules in kbpg's table."""
-
     key = "firewall"
 
     @property
@@ -591,8 +587,6 @@ class UnitState:
 
 @dataclass(frozen=True)
 class UnitFact(ShellFact[UnitState]):
-    """The unit's file, whether it is enabled, and whether it is active."""
-
     name: str = FIREWALL_UNIT
 
     @property

@@ -187,8 +187,6 @@ class DependentGrants:
 
 
 class DatabaseGrant(PrimaryResource):
-    """A role's database-level privileges."""
-
     def __init__(self, context: Context, role: str, database: str, access: str) -> None:
         super().__init__(context)
         self.id = f"grant:{role} on {database}"

@@ -102,8 +102,6 @@ class NoExistingCluster(Requirement):
 
 
 class RemovedFile(Resource):
-    """Removes a file that was needed only earlier in the same step."""
-
     def __init__(self, path: str) -> None:
         self.id = f"removed:{path}"
         self._fact = FileFact(path)
@@ -129,7 +127,6 @@ BOOTSTRAP_TIMEOUT = 180.0
 
 
 def is_adoption_in_progress(record: Mapping[str, Any]) -> bool:
-    """Return whether the record says that an adoption has started and not finished."""
     return bool(record.get("adopting"))
 
 

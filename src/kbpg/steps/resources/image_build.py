@@ -46,7 +46,6 @@ def with_tag(name: str, tag: str) -> str:
 
 
 def previous_image_name(name: str) -> str:
-    """Return the name under which a host keeps the previous version of an image."""
     return with_tag(name, "previous")
 
 

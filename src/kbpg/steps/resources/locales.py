@@ -41,7 +41,6 @@ def is_same_locale(one: str, other: str) -> bool:
 
 
 def required_locales(inventory: Inventory) -> list[str]:
-    """Return the locales that this inventory needs in the image, besides the built-in ones."""
     names = [inventory.postgresql.locale, *(inventory.locale_of(each) for each in inventory.all_databases)]
     return [
         name

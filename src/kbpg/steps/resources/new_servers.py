@@ -40,8 +40,6 @@ def add_new_hosts(inventory: Inventory, text: str) -> str:
 
 
 class HaproxyNewServers(HaproxyServerNames):
-    """A running HAProxy has a server for every db host."""
-
     id = "checks:new hosts"
 
     def want(self, facts: Facts) -> Want:

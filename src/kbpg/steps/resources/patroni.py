@@ -620,8 +620,6 @@ class TimersSupported(Requirement):
 
 
 class PendingRestart(Resource):
-    """No parameter on this node is pending a restart of PostgreSQL."""
-
     id = "patroni:restart"
 
     def __init__(self, context: Context) -> None:

@@ -369,7 +369,6 @@ NOT_IN_CREDENTIALS_FILE = "not in the credentials file"
 
 
 def role_attributes_fact(context: Context) -> RowsFact:
-    """Return the fact that lists the attributes and memberships of all roles."""
     return RowsFact(context.superuser_login(), "role attributes", _ATTRIBUTES_QUERY)
 
 

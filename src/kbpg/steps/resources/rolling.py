@@ -124,7 +124,6 @@ class OneNodeAtATime:
         )
 
     def _prepare_primary_restart(self, runtime: Runtime) -> None:
-        """Switch over to another node, so that this one can be restarted."""
         problems = switchover(runtime, leaving=runtime.place, pause_options=self._manner).problems
         for name, problem in problems.items():
             runtime.report(f"{name}: {problem}")

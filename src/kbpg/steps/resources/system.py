@@ -80,7 +80,6 @@ def _run_apt_get(runtime: Runtime, *words: str, timeout: float = APT_TIMEOUT) ->
 
 
 def is_apt_lock_error(output: Output) -> bool:
-    """Return whether apt failed because another apt process is running."""
     return "Could not get lock" in output.stderr or "Unable to lock" in output.stderr
 
 
@@ -287,8 +286,6 @@ def render_sysctl_file(settings: Sequence[KernelSetting], have: Mapping[str, int
 
 
 class Sysctls(Resource):
-    """The running kernel has these settings."""
-
     id = "sysctl"
 
     def __init__(self, settings: Sequence[KernelSetting]) -> None:

@@ -54,7 +54,6 @@ class VersionHistory:
 
 
 def versions_fact(context: Context) -> RowsFact:
-    """Return the fact for the versions; `parse_versions` reads its rows."""
     return RowsFact(context.superuser_login(), "versions", _QUERY)
 
 

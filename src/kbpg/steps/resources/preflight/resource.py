@@ -72,8 +72,6 @@ _DB_HOST_CHECKS = {
 
 
 class Preflight(Requirement):
-    """The host passes every check for its role."""
-
     id = "preflight"
 
     def __init__(

@@ -43,12 +43,10 @@ class HostRequirements:
 
     @property
     def paths(self) -> tuple[str, ...]:
-        """Return all directories that may be on a volume."""
         return (*self.directories, *self.mounts, *self.repository)
 
     @property
     def containers_facts(self) -> tuple[ContainersFact, ...]:
-        """Return the facts for all of kbpg's containers that may be using the ports."""
         holders = {name for need in self.ports for name in (need.container, need.alias)}
         holders.discard(HOST_METRICS)  # it comes with the exporters of either role
         others = (
