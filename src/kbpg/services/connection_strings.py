@@ -437,13 +437,12 @@ def _quote_dotenv_value(value: str) -> str | None:
 
 @dataclass(frozen=True)
 class ConnectionFormat:
-    """An output format: `of` describes the clients that use it.
+    """An output format for some clients.
 
     `one_address` names the part that contains only the first address, because those clients accept only one.
     `pooled_note` is what those clients must change to use PgBouncer.
     """
 
-    of: str
     write: Callable[[Endpoint], str]
     one_address: str = ""
     pooled_note: str | None = None
@@ -463,26 +462,23 @@ class ConnectionFormat:
 
 DEFAULT_FORMAT = "libpq"
 FORMATS: Mapping[str, ConnectionFormat] = {
-    DEFAULT_FORMAT: ConnectionFormat("psql, psycopg, Ruby's pg and other libpq clients", format_libpq_uri),
-    "jdbc": ConnectionFormat("Java", format_jdbc_url),
-    "node": ConnectionFormat("Node.js: pg", format_single_host_url, one_address="the URL"),
-    "sqlalchemy": ConnectionFormat("Python: SQLAlchemy with psycopg", format_sqlalchemy_url),
-    "django": ConnectionFormat("Python: Django's settings.py", format_django_settings),
+    DEFAULT_FORMAT: ConnectionFormat(format_libpq_uri),
+    "jdbc": ConnectionFormat(format_jdbc_url),
+    "node": ConnectionFormat(format_single_host_url, one_address="the URL"),
+    "sqlalchemy": ConnectionFormat(format_sqlalchemy_url),
+    "django": ConnectionFormat(format_django_settings),
     "asyncpg": ConnectionFormat(
-        "Python: asyncpg",
         format_asyncpg_url,
         pooled_note="pass create_pool a reset coroutine that does nothing: its RESET ALL discards the connection's "
         "settings, and is slow before PostgreSQL 18 (docs/applications.md)",
     ),
-    "go": ConnectionFormat("Go: pgx", format_pgx_url),
-    "pq": ConnectionFormat("Go: lib/pq", format_go_pq_url, one_address="the URL"),
-    "php": ConnectionFormat("PHP: PDO", format_php_pdo),
-    "rails": ConnectionFormat("Ruby on Rails' database.yml", format_rails_config),
-    "perl": ConnectionFormat("Perl: DBI", format_perl_dbi),
-    "env": ConnectionFormat("a .env file", format_dotenv, one_address="DATABASE_URL"),
-    "docker": ConnectionFormat(
-        "a file for docker run --env-file", format_docker_env_file, one_address="DATABASE_URL"
-    ),
+    "go": ConnectionFormat(format_pgx_url),
+    "pq": ConnectionFormat(format_go_pq_url, one_address="the URL"),
+    "php": ConnectionFormat(format_php_pdo),
+    "rails": ConnectionFormat(format_rails_config),
+    "perl": ConnectionFormat(format_perl_dbi),
+    "env": ConnectionFormat(format_dotenv, one_address="DATABASE_URL"),
+    "docker": ConnectionFormat(format_docker_env_file, one_address="DATABASE_URL"),
 }
 """The values of `kbpg uri --format`, in the order of its help."""
 FAST_DETECTION_FORMATS = ("libpq", "sqlalchemy", "django", "php", "rails", "perl")
