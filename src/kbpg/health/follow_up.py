@@ -12,7 +12,6 @@ from kbpg.health.queries import (
     SqlQueries,
     checked_containers,
     connectable_databases_fact,
-    without_extra_logins,
 )
 from kbpg.services.damaged_pages import (
     Page,
@@ -26,6 +25,7 @@ from kbpg.services.pgbouncer import ClientAddressesFact, PoolerFact, console_log
 from kbpg.services.replica_wal import ControlPositionFact, RecordStartFact, WalFilesFact, reported_position
 from kbpg.services.sql_facts import RowsFact
 from kbpg.steps.resources.adoption import AdoptionCheck
+from kbpg.steps.resources.databases import without_extra_logins
 from kbpg.steps.resources.preflight.data import has_unrecorded_data
 
 

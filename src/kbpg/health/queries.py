@@ -12,10 +12,11 @@ from kbpg.cluster.catalog import DATABASES_QUERY
 from kbpg.cluster.records.applied import APPLIED_STATE
 from kbpg.cluster.unlogged import UNLOGGED_QUERY
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Condition, Fact, FactsByHost, NotKnown, ShellFact
+from kbpg.engine.facts import Fact, FactsByHost, NotKnown, ShellFact
 from kbpg.engine.model import Placed, Step
 from kbpg.engine.transport.host import Output
 from kbpg.engine.transport.sql import Login
+from kbpg.engine.transport.trust import CERTIFICATE
 from kbpg.health import incident_queries
 from kbpg.health.status_hooks import StatusHooks
 from kbpg.inventory.types import read_only_database_name
@@ -61,12 +62,11 @@ from kbpg.services.virtual_ip import ReachableFact, virtual_ip_queries
 from kbpg.steps.images import HAPROXY_IMAGE, PGBOUNCER_IMAGE
 from kbpg.steps.resources import container
 from kbpg.steps.resources.collations import COLLATIONS_QUERY
-from kbpg.steps.resources.databases import VECTOR_DISTANCE_QUERY, extensions_fact
+from kbpg.steps.resources.databases import VECTOR_DISTANCE_QUERY, extensions_fact, without_extra_logins
 from kbpg.steps.resources.image import Images
 from kbpg.steps.resources.live_restore import DaemonFileFact
 from kbpg.steps.resources.probe import Probe
 from kbpg.steps.resources.versions import versions_fact
-from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE
 lazy from kbpg.steps import all_steps
 
 LOG_LINES = 250
@@ -419,15 +419,6 @@ def connectable_databases_fact(context: Context) -> RowsFact:
     return RowsFact(context.superuser_login(), "database oids", query, live=True)
 
 
-def without_extra_logins(context: Context, fact: RowsFact) -> RowsFact:
-    """Restrict a query to the primary, unless every node has a session in its database anyway."""
-    if fact.login.database in ("postgres", context.inventory.cluster.database):
-        return fact
-    return replace(
-        fact, only_if=Condition(NodeFact(context.inventory.ports.patroni), lambda node: node.is_primary)
-    )
-
-
 # --- All queries of a diagnosis ---
 
 
@@ -488,7 +479,7 @@ def build_diagnosis_queries(context: Context, items: StepResources) -> FactsByHo
     for image, name in sample_hosts_by_image(items).items():
         found[name] += [ImagesFact((image,)), BuildTimeFact(image)]
     for host in context.inventory.hosts:
-        found.setdefault(host.name, []).append(installed_tls_fact(context, host.name, HOST_CERTIFICATE_FILE))
+        found.setdefault(host.name, []).append(installed_tls_fact(context, host.name, CERTIFICATE))
     for name in context.db_names:
         found[name] += [
             fact for hooks in context.capabilities.hooks(StatusHooks) for fact in hooks.facts(context)

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from ipaddress import IPv4Address, IPv6Address, ip_network
 
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.model import Runtime
@@ -12,6 +12,7 @@ from kbpg.inventory.model import Inventory
 from kbpg.services.pgbouncer import AdminConsole, ConsoleFact, console_login
 from kbpg.steps.resources import firewall
 from kbpg.steps.resources.firewall import LoadedRules, Network, PortRule, RulesFact
+from kbpg.steps.resources.preflight.ports import parse_proc_address
 
 Address = IPv4Address | IPv6Address
 
@@ -60,19 +61,12 @@ class PeersFact(ShellFact[Mapping[int, Collection[Address]]]):
         peers: dict[int, set[Address]] = {port: set() for port in self.ports}
         for line in output.stdout.splitlines():
             local, port, remote = line.replace(":", " ").split()
-            peer = _parse_proc_address(remote)
+            peer = parse_proc_address(remote)
             if peer.is_unspecified:
                 listening.add(int(port, 16))
             elif not peer.is_loopback and remote != local:
                 peers[int(port, 16)].add(peer)
         return {port: peers[port] for port in listening}
-
-
-def _parse_proc_address(text: str) -> Address:
-    """/proc prints each 32-bit word in little-endian order."""
-    words = (bytes.fromhex(text[start : start + 8])[::-1] for start in range(0, len(text), 8))
-    address = ip_address(b"".join(words))
-    return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
 
 
 @dataclass(frozen=True)

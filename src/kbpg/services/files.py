@@ -18,6 +18,13 @@ NOT_FOUND_STATUS = 44
 """Exit status of a script whose path does not exist."""
 
 
+def path_exists(path: str, output: Output) -> bool:
+    """Return whether the script that read `path` has found it. Raises `NotKnown` if the script failed."""
+    if output.status not in (0, NOT_FOUND_STATUS):
+        raise NotKnown(f"could not read {path}: {output.stderr.strip() or output.stdout.strip()}")
+    return output.ok
+
+
 def batch_stat_script(paths: Sequence[str], options: str, then: Sequence[str]) -> CombinedQueries:
     """Return a batch that prints the `stat` line for each of `paths`, or sets the status `NOT_FOUND_STATUS`.
 
@@ -88,10 +95,8 @@ class FileFact(ShellFact[FileState | None]):
         return batch_stat_script([question.path for question in questions], _STAT, contents)
 
     def parse(self, output: Output) -> FileState | None:
-        if output.status == NOT_FOUND_STATUS:
+        if not path_exists(self.path, output):
             return None
-        if not output.ok:
-            raise NotKnown(f"could not read {self.path}: {output.stderr.strip() or output.stdout.strip()}")
         stat, _, rest = output.stdout.partition("\n")
         owner, mode = stat.split()
         if self.secret:
@@ -140,6 +145,4 @@ class AnyEntryFact(ShellFact[bool]):
         return f'for each in {paths}; do [ ! -e "$each" ] || exit 0; done; exit {NOT_FOUND_STATUS}'
 
     def parse(self, output: Output) -> bool:
-        if output.status not in (0, NOT_FOUND_STATUS):
-            raise NotKnown(f"could not read {self.directory}: {output.stderr.strip()}")
-        return output.ok
+        return path_exists(self.directory, output)

@@ -44,7 +44,7 @@ def certificate_facts(context: Context) -> FactsByHost:
     }
 
 
-def _parse(pem: bytes) -> list[x509.Certificate]:
+def parse_or_empty(pem: bytes) -> list[x509.Certificate]:
     try:
         return parse_certificates(pem)
     except UnusablePemError:
@@ -53,7 +53,7 @@ def _parse(pem: bytes) -> list[x509.Certificate]:
 
 def _installed(context: Context, facts: Facts, host: str, name: str) -> list[x509.Certificate]:
     file = facts.get_or_none(installed_tls_fact(context, host, name), host)
-    return _parse(((file and file.text) or "").encode())
+    return parse_or_empty(((file and file.text) or "").encode())
 
 
 def _verifies(trusted: Sequence[x509.Certificate], chain: Sequence[x509.Certificate]) -> bool:
@@ -79,7 +79,7 @@ def empty_hosts(context: Context, facts: Facts) -> list[str]:
 
 def are_nodes_trusted(context: Context, facts: Facts) -> bool:
     """Return whether the controller's CA verifies the certificate of any db host."""
-    trusted = _parse(context.pki.ca)
+    trusted = parse_or_empty(context.pki.ca)
     return any(_verifies(trusted, _installed(context, facts, name, CERTIFICATE)) for name in context.db_names)
 
 
@@ -90,11 +90,11 @@ def hosts_behind(context: Context, facts: Facts) -> list[str]:
     def is_behind(name: str, certificate: x509.Certificate) -> bool:
         if facts.get_or_none(CA_RELOAD_STATE.fact(context), name):
             return True
-        if not _verifies(_parse(pki.ca), [certificate]):
+        if not _verifies(parse_or_empty(pki.ca), [certificate]):
             return True
         trusted_there = _installed(context, facts, name, CA_FILE)
         return name not in pki.unavailable and not _verifies(
-            trusted_there, _parse(pki.hosts[name].certificate)
+            trusted_there, parse_or_empty(pki.hosts[name].certificate)
         )
 
     certificates = host_certificates(context, facts) if pki.former_ca else {}

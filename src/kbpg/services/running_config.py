@@ -14,7 +14,7 @@ from kbpg.common.secret import Secret
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.transport.host import Output
 from kbpg.inventory.types import POOLER_ROLE
-from kbpg.services.files import NOT_FOUND_STATUS
+from kbpg.services.files import NOT_FOUND_STATUS, path_exists
 from kbpg.services.layout import PATRONI, PGBOUNCER
 
 _READ_CONFIG_SCRIPT = load_host_script("patroni_config.py")
@@ -22,14 +22,12 @@ _READ_CONFIG_SCRIPT = load_host_script("patroni_config.py")
 
 @dataclass(frozen=True)
 class RunningPatroniConfig:
-    """The names and passwords that one Patroni uses.
+    """The logins and passwords that one Patroni uses.
 
     `rest` is the login for write requests to its REST API, None if they need no authentication. `roles` are the
     PostgreSQL logins by purpose: superuser, replication, rewind.
     """
 
-    scope: str
-    name: str
     raft: Secret | None
     rest: tuple[str, Secret] | None = None
     roles: Mapping[str, tuple[str, Secret]] = field(default_factory=dict)
@@ -93,10 +91,8 @@ class WrittenSecretsFact(ShellFact[RunningPatroniConfig | None]):
         return f"[ -e {path} ] || exit {NOT_FOUND_STATUS}; cat {path}"
 
     def parse(self, output: Output) -> RunningPatroniConfig | None:
-        if output.status == NOT_FOUND_STATUS:
+        if not path_exists(self.path, output):
             return None
-        if not output.ok:
-            raise NotKnown(f"could not read {self.path}: {output.stderr.strip()}")
         try:
             return _parse_secrets_file(output.stdout)
         except yaml.YAMLError, LookupError, TypeError, ValueError:
@@ -109,18 +105,10 @@ def _parse_running_config(found: Mapping[str, Any]) -> RunningPatroniConfig:
         (found.get("unused_raft"), found["raft"]) if found.get("unused_raft") else (found["raft"], None)
     )
     raft, external = (Secret(str(each)) if each else None for each in passwords)
-    return RunningPatroniConfig(
-        str(found["scope"] or ""),
-        str(found["name"] or ""),
-        raft,
-        _make_login(*found["rest"]),
-        roles,
-        external,
-    )
+    return RunningPatroniConfig(raft, _make_login(*found["rest"]), roles, external)
 
 
 def _parse_secrets_file(text: str) -> RunningPatroniConfig:
-    """Parse kbpg's secrets file, which has no scope and no name."""
     if any(isinstance(event, yaml.AliasEvent) for event in yaml.parse(text)):
         raise ValueError("an alias can expand without limit")
     found = yaml.safe_load(text)
@@ -129,8 +117,6 @@ def _parse_secrets_file(text: str) -> RunningPatroniConfig:
     store = found.get("etcd3") or found["raft"]
     return _parse_running_config(
         {
-            "scope": "",
-            "name": "",
             "raft": store.get("password"),
             "unused_raft": store.get("kbpg_raft_password"),
             "rest": [rest["username"], rest["password"]],

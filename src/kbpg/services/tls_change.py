@@ -15,6 +15,7 @@ from kbpg.engine.gather import gather
 from kbpg.engine.transport.host import Output, Reader
 from kbpg.engine.transport.trust import TlsState, opposite_tls_mode
 from kbpg.services.layout import host_paths
+from kbpg.services.node_roles import patroni_config_fact
 
 LEGACY_MODE = "off"
 """The mode of a file that records none: it was written by a version of kbpg without TLS support."""
@@ -43,15 +44,11 @@ class TlsFact(ShellFact[frozenset[str]]):
         )
 
 
-def _patroni_config_path(context: Context) -> str:
-    return f"{host_paths(context).patroni_dir}/patroni.yml"
-
-
 def _tls_mode_fact(context: Context) -> TlsFact:
     paths = host_paths(context)
     return TlsFact(
         (
-            _patroni_config_path(context),
+            patroni_config_fact(context).path,
             f"{paths.haproxy_dir}/haproxy.cfg",
             f"{paths.pgbouncer_dir}/pgbouncer.ini",
         )
@@ -97,7 +94,7 @@ def is_plaintext_allowed(context: Context, host: Reader) -> bool:
     """
     if host.trust and host.trust.changing:
         return True
-    fact = TlsFact((_patroni_config_path(context),))
+    fact = TlsFact((patroni_config_fact(context).path,))
     try:
         modes = fact.parse(host.read([fact])[fact.key])
     except NotKnown as error:

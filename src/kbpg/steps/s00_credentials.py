@@ -43,10 +43,6 @@ from kbpg.steps.stage_list import on_controller, stage_list
 # --- Certificates ---
 
 
-HOST_CERTIFICATE_FILE = "server.crt"
-"""The file name of a host's certificate on that host."""
-
-
 @dataclass(frozen=True)
 class StoredFact(LocalFact[StoredCertificates]):
     directory: Path

@@ -17,13 +17,14 @@ from kbpg.operations.standby_first import raise_limits_step, steps_before_source
 from kbpg.services.files import FileState
 from kbpg.services.locked_roles import find_roles_with_rules, rule_file_facts, with_locked_roles
 from kbpg.services.patroni import NodeFact
+from kbpg.services.pgbouncer import Pool
 from kbpg.services.templates import render
 from kbpg.steps.node import render_patroni_config
 from kbpg.steps.partial_run import access_check_steps, limit_check_steps
 from kbpg.steps.resources import firewall
 from kbpg.steps.resources.admissions import NoAccidentalAdmission
 from kbpg.steps.resources.locked_roles import LockedRoles, RuleMarkers
-from kbpg.steps.resources.pooled_connections import NoRejectedServerConnections, Pool
+from kbpg.steps.resources.pooled_connections import NoRejectedServerConnections
 from kbpg.steps.s05_pgvector import role_stages
 
 NETWORK, INSIDE, OUTSIDE = "198.51.100.0/24", "198.51.100.7", "203.0.113.7"
@@ -441,7 +442,7 @@ def test_a_standby_needs_the_lines_of_a_new_role_before_the_role(desired):
 def test_server_connections_that_a_custom_line_rejects_are_found():
     desired = cluster({"access": NEAR}, access={"pg_hba": ["host shop +staff all reject"]})
     resource = NoRejectedServerConnections(desired)
-    pools = {Pool(role, database) for role in ("ann", "bob", "eve") for database in ("keybuzz", "shop_ro")}
+    pools = {Pool(database, role) for role in ("ann", "bob", "eve") for database in ("keybuzz", "shop_ro")}
     members = [(name, *[None] * 5, groups) for name, groups in {"bob": ["team"], "team": ["staff"]}.items()]
     on_primary = {resource._node.key: node("primary"), resource._attributes.key: members}
     facts = knowing({"db-1": on_primary, "px-1": {resource._pools.key: pools}}, "px-1")

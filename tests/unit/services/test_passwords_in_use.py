@@ -89,7 +89,6 @@ def hosts(*answers: Output) -> dict[str, Any]:
 
 def test_a_running_patronis_configuration_is_parsed() -> None:
     found = running()
-    assert (found.scope, found.name) == ("keybuzz", "db-1")
     assert found.raft == Secret("raft-secret")
     assert found.rest == ("patroni", Secret("rest-secret"))
     assert found.roles["rewind"] == ("rewind_user", Secret("rewind-secret"))

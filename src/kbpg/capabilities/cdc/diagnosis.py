@@ -12,8 +12,8 @@ from kbpg.engine.model import CLUSTER
 from kbpg.health.check import NO_SINGLE_PRIMARY, NODE_FAULT, Check, Observation
 from kbpg.health.diagnosis_hooks import DiagnosisHooks
 from kbpg.health.finding import Severity
-from kbpg.health.queries import without_extra_logins
 from kbpg.health.snapshot import Snapshot
+from kbpg.steps.resources.databases import without_extra_logins
 
 MAX_LISTED_TABLES = 12
 

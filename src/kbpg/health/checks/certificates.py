@@ -1,25 +1,21 @@
 """Health checks of the certificates, and of kbpg's own CA."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 
 from kbpg.credentials.certificate_store import WARN_BEFORE, CaStage, certificate_file_name
 from kbpg.credentials.client_certificates import ClientCertificates
 from kbpg.engine.model import CLUSTER, CONTROLLER
+from kbpg.engine.transport.trust import CERTIFICATE, certificate_directory
 from kbpg.health.check import Check, Observation
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.access_rules import certificate_roles
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import CA, CLIENT
-from kbpg.services.installed_certificates import installed_tls_fact
+from kbpg.services.installed_certificates import installed_tls_fact, parse_or_empty
 from kbpg.steps.resources.client_certificates import merged_with_proxies
-from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE
-lazy from kbpg.credentials.certificates.parsing import UnusablePemError, is_issued_by, parse_certificates
-
-if TYPE_CHECKING:
-    from cryptography import x509
+lazy from kbpg.credentials.certificates.parsing import is_issued_by
 
 
 def check_certificate_expiry(snapshot: Snapshot) -> Iterable[Observation]:
@@ -53,7 +49,7 @@ def certificate_expiry_times(snapshot: Snapshot) -> dict[str, datetime]:
     """
     found = {CA: _ca_expiry(snapshot), CLIENT: _client_certificate_expiry(snapshot)}
     for host in snapshot.connected_hosts:
-        file = installed_tls_fact(snapshot.context, host.name, HOST_CERTIFICATE_FILE)
+        file = installed_tls_fact(snapshot.context, host.name, CERTIFICATE)
         shown = snapshot.facts.get_or_none(file, host.name)
         found[host.name] = _parse_certificate_expiry(shown.text) if shown and shown.text else None
     return {name: end for name, end in found.items() if end is not None}
@@ -63,7 +59,7 @@ def _report_host_certificate_expiry(
     snapshot: Snapshot, host: Host, ends: datetime, now: datetime
 ) -> Observation:
     own = snapshot.inventory.tls.certificates
-    file = installed_tls_fact(snapshot.context, host.name, HOST_CERTIFICATE_FILE)
+    file = installed_tls_fact(snapshot.context, host.name, CERTIFICATE)
     return Observation(
         host.name,
         f"{file.path} {_describe_expiry(ends, now)}",
@@ -76,7 +72,7 @@ def _report_host_certificate_expiry(
 def _report_client_certificate_expiry(snapshot: Snapshot, ends: datetime, now: datetime) -> Observation:
     """Report kbpg's client certificate. If the user supplies the certificates, only the user can renew it."""
     file = certificate_file_name(CLIENT)
-    directory = _certificate_directory(snapshot)
+    directory = certificate_directory(snapshot.inventory)
     own = snapshot.inventory.user_certificates_path is not None
     return Observation(
         CONTROLLER,
@@ -91,7 +87,7 @@ def _report_client_certificate_expiry(snapshot: Snapshot, ends: datetime, now: d
 def _report_ca_expiry(snapshot: Snapshot, ends: datetime, now: datetime) -> Observation:
     """Report the CA certificate. Clients must receive its replacement before it expires."""
     file = certificate_file_name(CA)
-    directory = _certificate_directory(snapshot)
+    directory = certificate_directory(snapshot.inventory)
     if snapshot.inventory.user_certificates_path is not None:
         remedy = f"add the new CA to {directory}/{file}, then {{kbpg}} apply-all; see docs/tls.md for the next steps"
     else:
@@ -119,10 +115,6 @@ def _describe_expiry(ends: datetime, now: datetime) -> str:
     return f"expires on {ends:%Y-%m-%d}, in {(ends - now).days} days"
 
 
-def _certificate_directory(snapshot: Snapshot) -> str:
-    return str(snapshot.inventory.user_certificates_path or snapshot.inventory.pki_path)
-
-
 def _client_certificate_expiry(snapshot: Snapshot) -> datetime | None:
     """Return when the controller's client certificate expires, or None if it was only just generated in memory."""
     pki = snapshot.context.pki
@@ -135,10 +127,10 @@ def _ca_expiry(snapshot: Snapshot) -> datetime | None:
     pki = snapshot.context.pki
     if certificate_file_name(CA) in pki.fresh:
         return None
-    found = list(_parse_pem_certificates(pki.ca))
+    found = parse_or_empty(pki.ca)
     if len(found) > 1:
         leaves = (pki.client, *pki.hosts.values())
-        used = [each for leaf in leaves for each in _parse_pem_certificates(leaf.certificate)]
+        used = [each for leaf in leaves for each in parse_or_empty(leaf.certificate)]
         found = [
             root for root in found if any(each != root and is_issued_by(each, root) for each in used)
         ] or found
@@ -147,14 +139,7 @@ def _ca_expiry(snapshot: Snapshot) -> datetime | None:
 
 def _parse_certificate_expiry(text: str) -> datetime | None:
     """Return when a PEM certificate expires, or None if it cannot be parsed (`drift` reports that)."""
-    return next((each.not_valid_after_utc for each in _parse_pem_certificates(text.encode())), None)
-
-
-def _parse_pem_certificates(pem: bytes) -> Iterator[x509.Certificate]:
-    try:
-        yield from parse_certificates(pem)
-    except UnusablePemError:
-        return
+    return next((each.not_valid_after_utc for each in parse_or_empty(text.encode())), None)
 
 
 CERTIFICATE_CHECKS = (

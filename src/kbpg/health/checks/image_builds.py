@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 
 from kbpg.cluster.records.applied import recorded_image_updates
 from kbpg.common.text import escape_unprintable
+from kbpg.common.units import DAY
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import Check, Observation
 from kbpg.health.finding import Severity
@@ -18,7 +19,6 @@ from kbpg.services.layout import PGBOUNCER
 from kbpg.steps.images import PGBOUNCER_IMAGE
 
 MAX_AGE_DAYS = 45
-DAY = 86400
 MAX_CLOCK_SKEW = DAY
 """A time that is further in the future comes from a wrong clock, and is ignored."""
 

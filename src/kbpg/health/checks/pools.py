@@ -62,8 +62,7 @@ def _nodes_behind(snapshot: Snapshot, port: int) -> list[str]:
 
 def _read_occupancy(snapshot: Snapshot, proxy: str, pool: Pool) -> Occupancy:
     console = snapshot.facts.get(snapshot.ask.pooler, proxy)
-    fact = ClientAddressesFact(snapshot.ask.pooler.login)
-    clients = snapshot.facts.get_or_none(fact, proxy) if snapshot.facts.was_queried(fact, proxy) else None
+    clients = snapshot.if_queried(ClientAddressesFact(snapshot.ask.pooler.login), proxy)
     sessions = {
         host: {each.pid: each for each in sessions_on(snapshot, host) if each.state not in ("idle", "")}
         for host in snapshot.connected_db_hosts

@@ -34,6 +34,14 @@ def _is_primary(node: NodeStatus) -> bool:
     return node.is_primary
 
 
+def without_extra_logins[F: Fact[object]](context: Context, fact: F) -> F:
+    """Restrict a query to the primary, unless every node has a session in its database anyway."""
+    usual = ("postgres", context.inventory.cluster.database)
+    if not isinstance(fact, RowsFact) or fact.login.database in usual:
+        return fact
+    return replace(fact, only_if=Condition(NodeFact(context.inventory.ports.patroni), _is_primary))
+
+
 class PrimaryResource(Resource):
     """A PostgreSQL object that is read and changed on the primary; statements run in `database`."""
 
@@ -59,15 +67,8 @@ class PrimaryResource(Resource):
         return local
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        facts = (self._node, *(self._skipped_on_replicas(fact, context) for fact in self.facts))
-        return [(host, fact) for host in self._hosts for fact in facts]
-
-    def _skipped_on_replicas(self, fact: Fact[object], context: Context) -> Fact[object]:
-        """Save the replicas a login to each further database. Other resources need the two usual ones anyway."""
-        usual = ("postgres", context.inventory.cluster.database)
-        if self._future_primary or not isinstance(fact, RowsFact) or fact.login.database in usual:
-            return fact
-        return replace(fact, only_if=Condition(self._node, _is_primary))
+        facts = [fact if self._future_primary else without_extra_logins(context, fact) for fact in self.facts]
+        return [(host, fact) for host in self._hosts for fact in (self._node, *facts)]
 
     def find_primary(self, facts: Facts) -> str:
         """Return the name of the primary. Raises `NotKnown`."""

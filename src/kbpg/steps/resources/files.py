@@ -12,7 +12,14 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact
 from kbpg.engine.model import ABSENT, Absent, Change, Impact, Resource, Runtime, State, Want
 from kbpg.engine.transport.host import CombinedQueries, Output
-from kbpg.services.files import NOT_FOUND_STATUS, FileFact, batch_stat_script, content_digest, make_directory
+from kbpg.services.files import (
+    NOT_FOUND_STATUS,
+    FileFact,
+    batch_stat_script,
+    content_digest,
+    make_directory,
+    path_exists,
+)
 
 # --- Owner and mode of the data directory ---
 
@@ -60,10 +67,8 @@ class DataDirectoryFact(ShellFact[DataDirectory | None]):
         )
 
     def parse(self, output: Output) -> DataDirectory | None:
-        if output.status == NOT_FOUND_STATUS:
+        if not path_exists(self.path, output):
             return None
-        if not output.ok:
-            raise NotKnown(f"could not read {self.path}: {output.stderr.strip()}")
         stat, _, stranger = output.stdout.partition("\n")
         owner, mode = stat.split()
         return DataDirectory(owner, int(mode, 8), stranger.strip())
@@ -130,10 +135,8 @@ class DirectoryFact(ShellFact[tuple[str, int] | None]):
         )
 
     def parse(self, output: Output) -> tuple[str, int] | None:
-        if output.status == NOT_FOUND_STATUS:
+        if not path_exists(self.path, output):
             return None
-        if not output.ok:
-            raise NotKnown(f"could not read {self.path}: {output.stdout.strip()}")
         owner, mode, kind = output.stdout.strip().split(" ", 2)
         if kind != "directory":
             raise NotKnown(f"{self.path} is a {kind}, not a directory")

@@ -1,7 +1,6 @@
 """PostgreSQL checks pg_hba.conf at login, but PgBouncer reuses a server connection for up to an hour."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 
 from kbpg.cluster.pooler_reconnect import reconnect_servers
 from kbpg.engine.context import Context
@@ -11,13 +10,8 @@ from kbpg.inventory import access_rules
 from kbpg.inventory.hba import Connection, first_match
 from kbpg.services import pgbouncer
 from kbpg.services.patroni import NodeFact, primary_from_facts
+from kbpg.services.pgbouncer import Pool
 from kbpg.steps.resources.roles import role_attributes_fact
-
-
-@dataclass(frozen=True, order=True)
-class Pool:
-    role: str
-    database: str
 
 
 class OpenPoolsFact(pgbouncer.ConsoleFact[frozenset[Pool]]):
@@ -26,7 +20,7 @@ class OpenPoolsFact(pgbouncer.ConsoleFact[frozenset[Pool]]):
     def read(self, console: pgbouncer.AdminConsole) -> frozenset[Pool]:
         servers = console.show("SERVERS")
         reusable = (row for row in servers if row["state"] != "new" and not row["close_needed"])
-        return frozenset(Pool(row["user"], row["database"]) for row in reusable)
+        return frozenset(Pool(row["database"], row["user"]) for row in reusable)
 
 
 class NoRejectedServerConnections(Resource):
@@ -63,12 +57,13 @@ class NoRejectedServerConnections(Resource):
             database = databases.get(pool.database, pool.database)
             uses_tls = inventory.tls.mode == "require"
             login = Connection(
-                pool.role, database, address, uses_tls, access_rules.all_groups(groups, pool.role)
+                pool.user, database, address, uses_tls, access_rules.all_groups(groups, pool.user)
             )
             return access_rules.admits_pooler(first_match(records, login))
 
-        rejected = [pool for pool in sorted(facts.get(self._pools)) if not is_admitted(pool)]
-        return {"rejected by pg_hba.conf": ", ".join(f"{p.role} in {p.database}" for p in rejected) or "none"}
+        pools = facts.get(self._pools)
+        rejected = sorted(f"{pool.user} in {pool.database}" for pool in pools if not is_admitted(pool))
+        return {"rejected by pg_hba.conf": ", ".join(rejected) or "none"}
 
     def impact(self, change: Change, facts: Facts) -> Impact:
         return Impact.RELOAD

@@ -21,7 +21,7 @@ from kbpg.engine.model import ABSENT, Change, Impact, Runtime, Undo, Want
 from kbpg.engine.transport.host import Output
 from kbpg.inventory.types import POOLER_ROLE
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running, signal_container_command
-from kbpg.services.files import NOT_FOUND_STATUS, SECRET_DIGEST_KEY, FileFact, content_digest
+from kbpg.services.files import NOT_FOUND_STATUS, SECRET_DIGEST_KEY, FileFact, content_digest, path_exists
 from kbpg.services.layout import OWNER, PGBOUNCER, USERLIST, host_paths
 from kbpg.services.patroni import NodeFact, primary_from_facts
 from kbpg.services.sql_facts import RolesFact
@@ -67,10 +67,8 @@ class UserlistFact(ShellFact[Userlist | None]):
         return f"[ -e {path} ] || exit {NOT_FOUND_STATUS}; {' && '.join(hashed)} && {names}"
 
     def parse(self, output: Output) -> Userlist | None:
-        if output.status == NOT_FOUND_STATUS:
+        if not path_exists(self.path, output):
             return None
-        if not output.ok:
-            raise NotKnown(f"could not read {self.path}: {output.stderr.strip()}")
         own, others, *names = output.stdout.splitlines()
         return Userlist(own.split()[0], others.split()[0], tuple(n.replace('""', '"') for n in names))
 

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any
 
 from kbpg.engine.facts import NotKnown, ShellFact
@@ -89,9 +90,19 @@ class PortsFact(ShellFact[PortsInUse]):
         return PortsInUse(tuple(each for each in found if each.port in self.ports), addresses)
 
 
+def parse_proc_address(text: str) -> IPv4Address | IPv6Address:
+    """/proc prints each 32-bit word in little-endian order."""
+    words = (bytes.fromhex(text[start : start + 8])[::-1] for start in range(0, len(text), 8))
+    address = ip_address(b"".join(words))
+    return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
+
+
 def _parse_listeners(words: Sequence[str], groups: Mapping[int, Sequence[str]]) -> Iterable[ListeningSocket]:
     if words[0] == "proc":
-        yield _parse_proc_socket(words[1])
+        host, port = words[1].split(":")
+        bound = parse_proc_address(host)
+        address = str(bound) if bound.version == 4 or bound.is_unspecified else "IPv6"
+        yield ListeningSocket(address, int(port, 16))
     elif words[0] == "LISTEN":
         host, _, port = words[3].rpartition(":")
         # `%lo` names the device that a socket is bound to
@@ -102,17 +113,6 @@ def _parse_listeners(words: Sequence[str], groups: Mapping[int, Sequence[str]]) 
         process, pid = there[0] if there else ("", 0)
         containers = tuple(dict.fromkeys(each for _, holder in there for each in groups.get(holder, ())))
         yield ListeningSocket(address, int(port), process, pid, containers)
-
-
-def _parse_proc_socket(text: str) -> ListeningSocket:
-    """Parse `0100007F:1538`: 32-bit words, each in the machine's (little-endian) byte order, and the port."""
-    host, port = text.split(":")
-    raw = b"".join(bytes.fromhex(host[i : i + 8])[::-1] for i in range(0, len(host), 8))
-    if len(raw) == 4 or raw.startswith(b"\0" * 10 + b"\xff\xff"):
-        address = ".".join(map(str, raw[-4:]))
-    else:
-        address = "::" if not any(raw) else "IPv6"
-    return ListeningSocket(address, int(port, 16))
 
 
 def find_port_conflicts(
