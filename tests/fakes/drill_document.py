@@ -39,7 +39,7 @@ def several() -> Document:
 
 
 def drill(name: str, title: str, events: Iterable[tuple[float, str, str]], **more: Any) -> Document:
-    """Return a passed drill with empty time series."""
+    """Return a passed drill with steady time series."""
     return {
         "name": name,
         "title": title,
@@ -57,15 +57,22 @@ def drill(name: str, title: str, events: Iterable[tuple[float, str, str]], **mor
         "predicted": None,
         "difference": None,
         "goal": None,
-        "series": None,
+        "series": series(62.1),
         **more,
     }
 
 
-def drill_measurements(pooled: float | None = None, direct: float | None = None, **more: Any) -> Document:
+def drill_measurements(pooled: float = 0.1, direct: float = 0.1, **more: Any) -> Document:
     """Return the measurements of a drill that lost nothing."""
     return {
-        "pooled": {"rto": pooled, "errors": 3, "acknowledged": 4210, "refused": 0, "unknown": 3},
+        "pooled": {
+            "rto": pooled,
+            "rto_at": 5.0,
+            "errors": 3,
+            "acknowledged": 4210,
+            "refused": 0,
+            "unknown": 3,
+        },
         "direct": {"rto": direct, "errors": 8, "acknowledged": 900, "refused": 2, "unknown": 2},
         "reads": {"rto": 0.4, "errors": 1, "acknowledged": 5000},
         "lost": 0,
@@ -243,9 +250,7 @@ def broken() -> Document:
             "2 acknowledged rows are lost: 4711 and 4712 of session pooled-3",
             "no acknowledged write for 55 s, the goal is 23 s",
         ],
-        figures=drill_measurements(
-            55.0, None, lost=2, duplicated=1, timelines=[9], redundant_after=None, unknown_gone=None
-        ),
+        figures=drill_measurements(55.0, 55.0, lost=2, duplicated=1, timelines=[9], redundant_after=None),
         predicted={
             "fault": "leader-network-cut",
             "usual": 20.0,
@@ -259,50 +264,18 @@ def broken() -> Document:
     )
 
 
-def sequence(faults: int = 12) -> Document:
-    """Return one long run with many faults, and so without a single fault time."""
-    events = []
-    for index in range(faults):
-        at = 20.0 + index * 48
-        events += [
-            (at, "fault", f"fault of kind {index}"),
-            (at + 1.4, "recovered", "first acknowledged write"),
-        ]
-        events.append((at + 9, "redundant", "one primary, two streaming replicas"))
-    return drill(
-        "random",
-        "a random sequence of faults",
-        events,
-        summary="one fault after the other, drawn with a seed, for 10 minutes",
-        target=None,
-        seconds=620.0,
-        fault_at=None,
-        figures=drill_measurements(2.5, 3.1, timelines=[9, 10, 11, 12]),
-        series=series(620.0, pooled=(116.0, 118.5)),
-    )
-
-
 def nothing() -> Document:
-    """Return a drill without any measurement: every optional value is None."""
-    empty = dict.fromkeys(("rto", "errors", "acknowledged", "refused", "unknown"))
+    """Return a drill that failed before its fault, and whose rows could not be counted."""
+    unknown = dict.fromkeys(("lost", "duplicated", "unknown_kept", "unknown_gone", "redundant_after"))
     return drill(
         "patroni-frozen",
         "Patroni hangs",
         [],
-        summary="",
         target=None,
-        started=None,
-        seconds=0.0,
         passed=False,
-        problems=[],
-        fault_at=None,
-        figures={
-            **{name: dict(empty) for name in RATES},
-            **dict.fromkeys(("lost", "duplicated", "unknown_kept", "unknown_gone", "timelines")),
-            "redundant_after": None,
-        },
-        predicted={"fault": None, "usual": None, "low": None, "high": None, "formula": None},
-        goal={"rto": None, "met": None},
+        problems=["could not read the drill's rows to verify them"],
+        fault_at=0.0,
+        figures=drill_measurements(timelines=[], **unknown),
     )
 
 

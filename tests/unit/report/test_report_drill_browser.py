@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.fakes.drill_document import document, idle, nothing, sequence, several
+from tests.fakes.drill_document import document, idle, nothing, several
 from tests.unit.report.test_report_browser import (
     DARK,
     PHONE,
@@ -59,7 +59,7 @@ def pages() -> dict[str, str]:
     """Return the page of several drills, and that of unusual ones."""
     return {
         "several": render_html(several()),
-        "unusual": render_html(document(sequence(), idle(), nothing())),
+        "unusual": render_html(document(idle(), nothing())),
     }
 
 

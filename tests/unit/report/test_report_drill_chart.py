@@ -8,12 +8,10 @@ import pytest
 from tests.fakes.drill_document import (
     broken,
     crash,
-    drill,
     idle,
     nothing,
     poweroff,
     proxy,
-    sequence,
     series,
     switchover,
 )
@@ -27,17 +25,16 @@ from kbpg.cli.report.drill_chart import (
     EventMark,
     Label,
     TimeBin,
+    affected_all_clients,
     build_chart,
-    build_charts,
     downsample_bins,
-    find_outage_span,
     longest_gap,
     parse_time_bins,
     place_labels,
     round_up_to_nice_number,
 )
 
-ALL = [poweroff(), crash(), switchover(), proxy(), broken(), idle(), sequence()]
+ALL = [poweroff(), crash(), switchover(), proxy(), broken(), idle(), nothing()]
 
 
 def texts(drawn: Chart, kind: str) -> list[str]:
@@ -106,25 +103,7 @@ def test_writes_that_never_come_back_are_shaded_to_the_end() -> None:
 def test_wait_that_affects_only_some_clients_is_not_an_outage() -> None:
     drawn = build_chart(proxy(), WIDE_LAYOUT)
     assert texts(drawn, "outage") == ["longest wait 0.90 s"]
-    assert not [each for each in drawn.shapes if each.kind == "away"]
-
-
-def test_wait_with_a_known_start_is_shaded() -> None:
-    found = proxy()
-    found["figures"]["pooled"]["rto_at"] = 5.1
-    drawn = build_chart(found, WIDE_LAYOUT)
-    assert texts(drawn, "outage") == ["longest wait 0.90 s"]
     assert shape(drawn, "away")
-
-
-def test_many_faults_are_labelled_with_numbers_only() -> None:
-    for frame in (WIDE_LAYOUT, NARROW_LAYOUT):
-        assert texts(build_chart(sequence(), frame), "label") == [str(number) for number in range(1, 13)]
-
-
-def test_no_chart_is_drawn_without_events_or_series() -> None:
-    assert build_charts(nothing()) == ()
-    assert len(build_charts(drill("x", "x", [(1.0, "fault", "x")]))) == 2
 
 
 # --- labels ---------------------------------------------------------------------------------------------
@@ -179,20 +158,6 @@ def test_coarser_bins_keep_sums_and_extremes() -> None:
     assert (coarse[0].begin, coarse[-1].end) == (0.0, 60.0)
 
 
-def test_series_of_different_lengths_are_tolerated() -> None:
-    found = parse_time_bins(
-        {"bin": 0.5, "begin": 1.0, "pooled": {"acknowledged": [4, 2], "failed": [], "latency_ms": [3.0]}},
-        "pooled",
-    )
-    assert found == (TimeBin(1.0, 1.5, 4, 0, 3.0, None), TimeBin(1.5, 2.0, 2, 0, None, None))
-    assert found[0].acknowledged_per_second == 8.0
-    assert (
-        parse_time_bins({"bin": 0, "begin": 0.0, "pooled": {}}, "pooled")
-        == parse_time_bins(None, "pooled")
-        == ()
-    )
-
-
 def test_the_longest_gap_is_found_after_the_fault() -> None:
     found = steady(0, 0, 0, 5, 0, 0, 5, 0, 5)
     assert longest_gap(found, 0.9) == (1.0, 1.5)
@@ -203,19 +168,15 @@ def test_the_longest_gap_is_found_after_the_fault() -> None:
 @pytest.mark.parametrize(
     ("counts", "waited", "expected"),
     [
-        ((5, 5, 0, 0, 0, 0, 5, 5), 1.1, (0.45, 1.55)),  # as long as it was, around the middle of the gap
-        ((5, 5, 0, 0, 0, 0, 5, 5), 9.0, None),  # one client waited longer than the outage lasted
-        ((5, 5, 0, 0, 0, 0), 1.0, (0.5, 1.5)),
-        ((5, 5, 0, 0, 0, 0), None, (0.5, 1.5)),  # its end was not observed
-        ((5, 5, 0, 0, 5, 5), None, None),
-        ((0, 0, 0, 0), 1.0, None),  # there never were writes
-        ((5, 5), 0.1, None),
+        ((5, 5, 0, 0, 0, 0, 5, 5), 1.1, True),
+        ((5, 5, 0, 0, 0, 0, 5, 5), 9.0, False),  # one client waited longer than the outage lasted
+        ((5, 5, 0, 0, 0, 0), 1.0, True),
+        ((0, 0, 0, 0), 1.0, False),  # there never were writes
+        ((5, 5), 0.1, False),
     ],
 )
-def test_outage_span(counts: tuple[int, ...], waited: float | None, expected: Any) -> None:
-    assert find_outage_span(steady(*counts), 0.25, waited) == (
-        None if expected is None else pytest.approx(expected)
-    )
+def test_outage_affects_all_clients(counts: tuple[int, ...], waited: float, expected: bool) -> None:
+    assert affected_all_clients(steady(*counts), 0.25, waited) is expected
 
 
 @pytest.mark.parametrize(

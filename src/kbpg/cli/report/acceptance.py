@@ -241,10 +241,7 @@ def render_drill_junit(document: Document) -> str:
     suites = Tree.Element("testsuites", {"name": "kbpg drill", **_junit_count_attributes(cases)})
     for name in dict.fromkeys(each["name"] for each in cases):
         mine = [each for each in cases if each["name"] == name]
-        about = {
-            "name": name,
-            "timestamp": str(mine[0]["started"] or "").rstrip("Z"),
-        }
+        about = {"name": name, "timestamp": mine[0]["started"].rstrip("Z")}
         suite = Tree.SubElement(suites, "testsuite", {**about, **_junit_count_attributes(mine)})
         for drill in mine:
             _add_drill_testcase(
@@ -257,12 +254,10 @@ def render_drill_junit(document: Document) -> str:
 
 def _add_drill_testcase(suite: Tree.Element, classname: str, drill: Document) -> None:
     name = f"{drill['title']}, run {drill['run']} of {drill['of']}"
-    case = Tree.SubElement(
-        suite, "testcase", classname=classname, name=name, time=f"{drill['seconds'] or 0:.3f}"
-    )
+    case = Tree.SubElement(suite, "testcase", classname=classname, name=name, time=f"{drill['seconds']:.3f}")
     happened = "\n".join(f"{event['at']:.1f} s {event['text']}" for event in drill["events"])
     if not drill["passed"]:
-        problems = drill["problems"] or ["the drill did not pass"]
+        problems = drill["problems"]
         failure = Tree.SubElement(case, "failure", message=problems[0], type="DrillFailed")
         failure.text = "\n".join(problems)
     Tree.SubElement(case, "system-out").text = happened
@@ -281,7 +276,7 @@ def _junit_count_attributes(checks: list[Document]) -> dict[str, str]:
         "failures": str(outcomes.count("failed")),
         "errors": "0",
         "skipped": str(outcomes.count("skipped")),
-        "time": f"{sum(check['seconds'] or 0 for check in checks):.3f}",
+        "time": f"{sum(check['seconds'] for check in checks):.3f}",
     }
 
 

@@ -63,12 +63,8 @@ class DrillRuns:
         return _median_and_worst(run["figures"]["redundant_after"] for run in self.runs)
 
     @property
-    def error_counts(self) -> dict[str, int | None]:
-        """Return the total number of errors by connection path."""
-        return {
-            path: sum_ignoring_none(run["figures"][path]["errors"] for run in self.runs)
-            for path in CONNECTION_PATHS
-        }
+    def error_counts(self) -> dict[str, int]:
+        return {path: sum(run["figures"][path]["errors"] for run in self.runs) for path in CONNECTION_PATHS}
 
     @property
     def lost_rows(self) -> int | None:
@@ -80,25 +76,20 @@ class DrillRuns:
 
     @property
     def predicted_downtime(self) -> str:
-        """Return the range of predicted downtime over all runs."""
-        found = [run["predicted"] for run in self.runs if run["predicted"]]
-        lows, highs = (without_none(each[key] for each in found) for key in ("low", "high"))
-        return f"{min(lows):.1f}–{max(highs):.1f} s" if lows and highs else NO_VALUE
+        predicted = self.runs[0]["predicted"]
+        return f"{predicted['low']:.1f}–{predicted['high']:.1f} s" if predicted else NO_VALUE
 
     @property
     def rto_goal_label(self) -> tuple[str, str]:
         """Return the RTO goal as text, and its CSS class: `good` if every run met it, otherwise `bad`."""
-        goals = [run["goal"] for run in self.runs if run["goal"] and run["goal"]["rto"] is not None]
+        goals = [run["goal"] for run in self.runs if run["goal"]]
         if not goals:
             return NO_VALUE, ""
         met = sum(bool(each["met"]) for each in goals)
-        judged = [g for g in goals if g["met"] is not None]
         text = f"≤ {goals[0]['rto']:g} s"
-        if not judged:
-            return text, ""
-        if met == len(judged):
+        if met == len(goals):
             return f"{text} ✓", "good"
-        return f"{text} ✗{f' {met} of {len(judged)}' if len(judged) > 1 else ''}", "bad"
+        return f"{text} ✗{f' {met} of {len(goals)}' if len(goals) > 1 else ''}", "bad"
 
 
 def group_runs_by_drill(document: Document) -> tuple[DrillRuns, ...]:
@@ -121,9 +112,8 @@ def summarize_drills(document: Document) -> str:
     parts += [_describe_row_count(drills, "lost", "no acknowledged row lost", "{} acknowledged {} lost")]
     if sum_ignoring_none(drill["figures"]["duplicated"] for drill in drills):
         parts.append(_describe_row_count(drills, "duplicated", "", "{} {} duplicated"))
-    waits = without_none(drill["figures"][path]["rto"] for drill in drills for path in WRITE_PATHS)
-    longest = max(waits, default=None)
-    parts.append("longest wait not measured" if longest is None else f"longest wait {format_wait(longest)}")
+    longest = max(drill["figures"][path]["rto"] for drill in drills for path in WRITE_PATHS)
+    parts.append(f"longest wait {format_wait(longest)}")
     return ", ".join(parts)
 
 
@@ -190,10 +180,8 @@ def _template_variables(document: Document) -> dict[str, Any]:
 
 
 def describe_clients(document: Document) -> str:
-    load = document["workload"] or {}
-    labels = (("pooled", "writing through PgBouncer"), ("direct", "writing directly"), ("reads", "reading"))
-    parts = [f"{load[key]} {what}" for key, what in labels if load.get(key)]
-    if not parts:
-        return "Clients: none."
-    pause = load.get("row_pause_ms")
-    return f"Clients: {', '.join(parts)}{f', each pausing {pause:g} ms between rows' if pause else ''}."
+    load = document["workload"]
+    return (
+        f"Clients: {load['pooled']} writing through PgBouncer, {load['direct']} writing directly, "
+        f"{load['reads']} reading, each pausing {load['row_pause_ms']:g} ms between rows."
+    )

@@ -7,7 +7,7 @@ latency, direct writes, reads, and a shared axis in seconds since the fault.
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby, zip_longest
+from itertools import groupby
 from statistics import median
 from typing import Any
 
@@ -22,7 +22,7 @@ LABEL_GAP = 4
 """Gap between a line and its label."""
 MAX_LABEL_ROWS = 6
 MAX_LABELS = 7
-"""Default maximum of labels per chart; further events get only a line."""
+"""Maximum of labels per chart; further events get only a line."""
 MAX_PLACEMENT_ATTEMPTS = 1_500
 """Positions to try before a label is dropped."""
 
@@ -52,11 +52,9 @@ class Label:
         return (self.mark.x, self.mark.x + width) if self.side > 0 else (self.mark.x - width, self.mark.x)
 
 
-def place_labels(
-    marks: Sequence[EventMark], left: float, right: float, most: int = MAX_LABELS
-) -> tuple[Label, ...]:
+def place_labels(marks: Sequence[EventMark], left: float, right: float) -> tuple[Label, ...]:
     """Place labels between `left` and `right` in as few rows as possible; return them from left to right."""
-    kept = sorted(marks, key=lambda mark: mark.rank)[:most]
+    kept = sorted(marks, key=lambda mark: mark.rank)[:MAX_LABELS]
     while kept:
         ordered = sorted(kept, key=lambda mark: mark.x)
         for rows in range(1, MAX_LABEL_ROWS + 1):
@@ -129,16 +127,13 @@ class TimeBin:
         return self.acknowledged / (self.end - self.begin)
 
 
-def parse_time_bins(series: dict[str, Any] | None, name: str) -> tuple[TimeBin, ...]:
-    """Return the bins of the path `pooled`, `direct` or `reads`; empty if the document has none."""
-    found = (series or {}).get(name)
-    if not series or not found or not series["bin"] or series["bin"] <= 0:
-        return ()
+def parse_time_bins(series: dict[str, Any], name: str) -> tuple[TimeBin, ...]:
+    """Return the bins of the path `pooled`, `direct` or `reads`."""
     keys = ("acknowledged", "failed", "latency_ms", "worst_ms")
-    rows = zip_longest(*(found.get(key) or () for key in keys))
-    begin, width = float(series["begin"] or 0.0), float(series["bin"])
+    rows = zip(*(series[name][key] for key in keys), strict=True)
+    begin, width = series["begin"], series["bin"]
     return tuple(
-        TimeBin(begin + index * width, begin + (index + 1) * width, count or 0, failed or 0, middle, worst)
+        TimeBin(begin + index * width, begin + (index + 1) * width, count, failed, middle, worst)
         for index, (count, failed, middle, worst) in enumerate(rows)
     )
 
@@ -172,25 +167,13 @@ def longest_gap(fine: Sequence[TimeBin], since: float) -> Span | None:
     return max(((run[0].begin, run[-1].end) for run in runs), key=lambda gap: gap[1] - gap[0], default=None)
 
 
-def find_outage_span(fine: Sequence[TimeBin], since: float, waited: float | None) -> Span | None:
-    """Return the span in which no client had a write acknowledged, given the longest wait of any one client.
-
-    None if that wait did not affect all clients. Bins locate the gap only to within their width, so the result has
-    the length of the wait and is centred on the gap.
-    """
+def affected_all_clients(fine: Sequence[TimeBin], since: float, waited: float) -> bool:
+    """Return whether no write was acknowledged for about as long as the longest wait of any one client."""
     gap = longest_gap(fine, since)
     if gap is None or not any(each.acknowledged for each in fine):
-        return None
-    begin = max(gap[0], since)
-    end = gap[1]
-    if waited is None:
-        return (begin, end) if end >= fine[-1].end else None
-    if abs(waited - (gap[1] - gap[0])) > max(2.5 * (fine[0].end - fine[0].begin), 0.1 * waited):
-        return None
-    if end >= fine[-1].end:
-        return begin, end
-    middle = (gap[0] + gap[1]) / 2
-    return middle - waited / 2, middle + waited / 2
+        return False
+    bin_width = fine[0].end - fine[0].begin
+    return abs(waited - (gap[1] - gap[0])) <= max(2.5 * bin_width, 0.1 * waited)
 
 
 # --- Panels: areas for throughput, bars for failures, a line for latency ---
@@ -391,43 +374,33 @@ def number(value: int | None) -> str:
     return NO_VALUE if value is None else f"{value:,}"
 
 
-def errors(value: int | None) -> str:
-    if value is None:
-        return f"errors {NO_VALUE}"
+def errors(value: int) -> str:
     return {0: "no errors", 1: "1 error"}.get(value, f"{value:,} errors")
 
 
-def format_axis_tick(seconds: float, signed: bool) -> str:
-    """Format an axis tick: `−5 s`, `0 s`, `+10 s`; the plus sign only if `signed`."""
+def format_axis_tick(seconds: float) -> str:
+    """Format an axis tick: `−5 s`, `0 s`, `+10 s`."""
     seconds = round(seconds, 6)
-    sign = "−" if seconds < 0 else "+" if signed and seconds > 0 else ""
+    sign = "−" if seconds < 0 else "+" if seconds > 0 else ""
     return f"{sign}{abs(seconds):g} s"
 
 
 def format_event_time(drill: dict[str, Any], at: float) -> str:
-    """Format an event's time as seconds since the fault, or since the start if there was no fault."""
+    """Format an event's time as seconds since the fault."""
     zero = drill["fault_at"]
-    if zero is None:
-        return f"{at:.1f} s"
     return f"{'−' if at < zero else '+'}{abs(at - zero):.1f} s"
 
 
 def label_events(drill: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the events with a formatted time (`when`) and label (`what`); multiple faults are numbered."""
-    several = sum(event["kind"] == "fault" for event in drill["events"]) > 1
-    found = []
-    faults = 0
-    for event in drill["events"]:
-        faults += event["kind"] == "fault"
-        what = f"fault {faults}" if several and event["kind"] == "fault" else event_label(event["kind"])
-        found.append({**event, "when": format_event_time(drill, event["at"]), "what": what})
-    return found
+    """Return the events with a formatted time (`when`) and label (`what`)."""
+    return [
+        {**event, "when": format_event_time(drill, event["at"]), "what": event_label(event["kind"])}
+        for event in drill["events"]
+    ]
 
 
-def describe_outage(longest: float | None, everybody: bool, cut: bool) -> str:
+def describe_outage(longest: float, everybody: bool, cut: bool) -> str:
     """Return the outage label. `everybody`: it affected all clients; `cut`: it lasted until the drill ended."""
-    if longest is None:
-        return f"no writes{' until the end' if cut else ''}"
     if everybody:
         return f"{format_wait(longest)} without writes{' until the end' if cut else ''}"
     return f"longest wait {format_wait(longest)}"
@@ -435,7 +408,7 @@ def describe_outage(longest: float | None, everybody: bool, cut: bool) -> str:
 
 def describe_run(drill: dict[str, Any]) -> str:
     """Format the run's number and target: `run 1 of 5 on db-master-01`."""
-    parts = [f"run {drill['run']} of {drill['of']}"] if (drill["of"] or 1) > 1 else []
+    parts = [f"run {drill['run']} of {drill['of']}"] if drill["of"] > 1 else []
     parts += [f"on {drill['target']}"] if drill["target"] else []
     return " ".join(parts) or "one run"
 
@@ -445,7 +418,7 @@ def chart_title(drill: dict[str, Any]) -> str:
     return f"{drill['title']}, {describe_run(drill)}: longest wait for a write {longest}"
 
 
-def timelines(values: list[int] | None) -> str:
+def timelines(values: list[int]) -> str:
     return NO_VALUE if not values else " → ".join(str(value) for value in values)
 
 
@@ -469,18 +442,12 @@ def draw_outage(panel: Panel, drill: dict[str, Any], fine: tuple[TimeBin, ...]) 
     figures = drill["figures"]["pooled"]
     axis = panel.axis
     longest = figures["rto"]
-    since = drill["fault_at"] or fine[0].begin
-    span = find_outage_span(fine, since, longest)
-    everybody = span is not None
-    if figures.get("rto_at") is not None and longest is not None:
-        span = figures["rto_at"], figures["rto_at"] + longest
-    text = describe_outage(longest, everybody, cut=span is not None and span[1] >= fine[-1].end)
-    begin, end = (axis.x_for_time(at) for at in span or (since, since))
-    if longest is None and span is None:
-        return
-    if span:
-        path = f"M{begin:.1f} {panel.top:g}H{end:.1f}V{panel.bottom:g}H{begin:.1f}z"
-        panel.shapes.append(Shape(path, "away"))
+    span = figures["rto_at"], figures["rto_at"] + longest
+    everybody = affected_all_clients(fine, drill["fault_at"], longest)
+    text = describe_outage(longest, everybody, cut=span[1] >= fine[-1].end)
+    begin, end = (axis.x_for_time(at) for at in span)
+    path = f"M{begin:.1f} {panel.top:g}H{end:.1f}V{panel.bottom:g}H{begin:.1f}z"
+    panel.shapes.append(Shape(path, "away"))
     width, y = len(text) * OUTAGE_CHAR_WIDTH, panel.top + 16
     if end - begin > width + 8:
         panel.texts.append(Text((begin + end) / 2, y, text, "outage middle"))
@@ -490,26 +457,19 @@ def draw_outage(panel: Panel, drill: dict[str, Any], fine: tuple[TimeBin, ...]) 
         panel.texts.append(Text(max(begin - 6, axis.left + width), y, text, "outage end"))
 
 
-def has_prediction_or_goal(drill: dict[str, Any]) -> bool:
-    predicted, goal = drill["predicted"] or {}, drill["goal"] or {}
-    return predicted.get("high") is not None or goal.get("rto") is not None
-
-
 def draw_prediction_and_goal(panel: Panel, drill: dict[str, Any], beside: bool) -> list[tuple[str, str]]:
     """Draw the predicted recovery time and the RTO goal. Their label is drawn if `beside`, otherwise returned."""
     axis = panel.axis
-    zero = drill["fault_at"] or 0.0
-    predicted, goal = drill["predicted"] or {}, drill["goal"] or {}
-    low = predicted.get("low")
-    high = predicted.get("high")
-    limit = goal.get("rto")
+    zero = drill["fault_at"]
     words, places = [], []
-    if high is not None:
-        begin, end = axis.x_for_time(zero + (low or 0.0)), axis.x_for_time(zero + high)
+    if predicted := drill["predicted"]:
+        low, high = predicted["low"], predicted["high"]
+        begin, end = axis.x_for_time(zero + low), axis.x_for_time(zero + high)
         panel.shapes.append(Shape(f"M{begin:.1f} {panel.top + 3:g}H{end:.1f}v6H{begin:.1f}z", "predicted"))
-        words.append(f"predicted {low or 0:.1f}–{high:.1f} s")
+        words.append(f"predicted {low:.1f}–{high:.1f} s")
         places += [begin, end]
-    if limit is not None:
+    if goal := drill["goal"]:
+        limit = goal["rto"]
         words.append(f"goal {limit:g} s")
         places.append(axis.x_for_time(zero + limit))
         if zero + limit <= axis.end:
@@ -573,11 +533,7 @@ class Chart:
 
 
 def build_charts(drill: dict[str, Any]) -> tuple[Chart, ...]:
-    """Return the drill's charts for a wide and a narrow screen; empty if there is nothing to draw."""
-    if not drill["events"] and not any(
-        parse_time_bins(drill["series"], name) for name in CONNECTION_PATH_TITLES
-    ):
-        return ()
+    """Return the drill's charts for a wide and a narrow screen."""
     return build_chart(drill, WIDE_LAYOUT), build_chart(drill, NARROW_LAYOUT)
 
 
@@ -600,10 +556,9 @@ def build_chart(drill: dict[str, Any], frame: ChartLayout) -> Chart:
 
 
 def _time_range(drill: dict[str, Any], found: dict[str, tuple[TimeBin, ...]]) -> Span:
-    edges = [0.0, drill["fault_at"] or 0.0, *(event["at"] for event in drill["events"])]
-    measured = [edge for each in found.values() if each for edge in (each[0].begin, each[-1].end)]
-    edges += measured or [drill["seconds"] or 0.0]
-    return (min(edges), max(edges)) if max(edges) > min(edges) else (0.0, 1.0)
+    edges = [0.0, drill["fault_at"], *(event["at"] for event in drill["events"])]
+    edges += [edge for each in found.values() for edge in (each[0].begin, each[-1].end)]
+    return min(edges), max(edges)
 
 
 def _build_panels(
@@ -624,7 +579,7 @@ def _build_panels(
         ("reads", SMALL_PANEL_HEIGHT),
     ]
     for name, height in heights:
-        if name == "predicted" and not has_prediction_or_goal(drill):
+        if name == "predicted" and not (drill["predicted"] or drill["goal"]):
             continue
         top += frame.panel_title_height
         panel = Panel(axis, top, height)
@@ -649,17 +604,9 @@ def _draw_connection_panel(
     figures = drill["figures"][name]
     broke = figures["errors"]
     main = name == "pooled"
-    longest = figures["rto"]
-    description = (
-        "wait unknown"
-        if longest is None
-        else f"{'longest wait' if main else 'waited'} {format_wait(longest)}"
-    )
+    description = f"{'longest wait' if main else 'waited'} {format_wait(figures['rto'])}"
     about = [(description, "quiet"), (errors(broke), "bad" if broke else "quiet")]
     _draw_panel_title(panel, frame, CONNECTION_PATH_TITLES[name], about, aside=not main)
-    if not fine:
-        panel.texts.append(Text(panel.axis.left + 4, panel.bottom - 7, "not measured", "quiet"))
-        return
     if main:
         draw_outage(panel, drill, fine)
     draw_throughput(panel, downsample_bins(fine, most), main, bool(frame.gutter))
@@ -680,14 +627,7 @@ def _draw_panel_title(
 
 
 def _place_event_labels(drill: dict[str, Any], axis: TimeAxis, right: float) -> tuple[Label, ...]:
-    """Return the event labels, omitting their times if more labels fit that way.
-
-    Multiple faults are labelled only with their numbers.
-    """
-    faults = [mark for mark in _build_event_marks(drill, axis, timed=False) if mark.text.startswith("fault ")]
-    if faults:
-        numbers = [EventMark(mark.x, mark.text.removeprefix("fault "), mark.kind) for mark in faults]
-        return place_labels(numbers, axis.left, right, most=len(faults))
+    """Return the event labels, omitting their times if more labels fit that way."""
     long = place_labels(_build_event_marks(drill, axis), axis.left, right)
     if len(long) == len(drill["events"]):
         return long
@@ -724,7 +664,7 @@ def _draw_events(
 
 def _draw_time_axis(drawn: Chart, axis: TimeAxis, drill: dict[str, Any], bottom: float) -> None:
     """Draw the axis, in seconds since the fault."""
-    zero = drill["fault_at"] or 0.0
+    zero = drill["fault_at"]
     step = round_up_to_nice_number((axis.end - axis.begin) / max(2, (axis.right - axis.left) / 70))
     first = math.ceil((axis.begin - zero) / step)
     last = math.floor((axis.end - zero) / step)
@@ -733,7 +673,7 @@ def _draw_time_axis(drawn: Chart, axis: TimeAxis, drill: dict[str, Any], bottom:
         x = axis.x_for_time(zero + index * step)
         place_of = " end" if x > axis.right - 12 else " middle" if x > axis.left + 12 else ""
         drawn.shapes.append(Shape(f"M{x:.1f} {bottom:g}v4", "axis"))
-        text = format_axis_tick(index * step, drill["fault_at"] is not None)
+        text = format_axis_tick(index * step)
         drawn.texts.append(Text(x, bottom + 15, text, f"tick{place_of}"))
 
 
