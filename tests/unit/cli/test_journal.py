@@ -115,7 +115,8 @@ def test_output(case: str, capsys: Capture, snapshot: SnapshotAssertion) -> None
         (["show", "2026-11-28T07"], 2, "error: 2026-11-28T07 matches 2 runs\n  20261128T070000Z-status-1\n"),
         (["show", "2026-11-28T09"], 1, "plan-9.jsonl: is a directory"),
         (["--last", "0"], 2, "error: invalid value for '--last'"),
-        (["--host", "db-1", "show", "last"], 2, "error: options must come after show"),
+        (["--host", "db-1", "show", "last"], 2, "error: --host cannot precede show"),
+        (["--last", "20", "show", "last"], 2, "error: --last cannot precede show"),
         (
             ["-i", "elsewhere/inventory.yaml"],
             2,

@@ -9,7 +9,7 @@ import typer
 
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
-from kbpg.cli.options import command_with_subcommands, split_host_names
+from kbpg.cli.options import command_with_subcommands, defers_to_subcommand, split_host_names
 from kbpg.cli.output import format_count, format_table, shorten_command
 from kbpg.common.errors import KbpgError, UsageError
 from kbpg.engine import journal
@@ -231,9 +231,7 @@ def list_runs(
 
     The changes column counts the commands that may have changed something.
     """
-    if ctx.invoked_subcommand is not None:
-        if host or changes or last != DEFAULT_RUN_COUNT:
-            raise UsageError("options must come after show", hint="kbpg journal show RUN --host HOST")
+    if defers_to_subcommand(ctx):
         return
 
     hosts = frozenset(split_host_names(host))
