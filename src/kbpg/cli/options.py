@@ -17,9 +17,9 @@ from kbpg.common.secret import MASK, Secret, may_be_secret, should_mask_setting_
 from kbpg.engine.options import CUT_TRANSACTIONS_FLAG, Options
 
 
-def command_group(text: str | None = None, *, no_args_is_help: bool = True) -> typer.Typer:
+def command_group(text: str | None = None) -> typer.Typer:
     """Return the `app` of a command module. A group (it has a help `text`) prints its help without arguments."""
-    return typer.Typer(help=text, no_args_is_help=no_args_is_help and text is not None, rich_markup_mode=None)
+    return typer.Typer(help=text, no_args_is_help=text is not None, rich_markup_mode=None)
 
 
 def command_with_subcommands() -> typer.Typer:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from kbpg.cli.console import Console, Line, Style, align_columns
 from kbpg.common.errors import HostError, WriteOutage
 from kbpg.common.local import format_kbpg_command
-from kbpg.engine.compare import Report, ResourceOutcome
+from kbpg.engine.compare import ProgressListener, Report, ResourceOutcome
 from kbpg.engine.context import Context
 from kbpg.engine.model import Impact, Stage, StartFailed, Status, Step
 from kbpg.inventory.access_rules import application_needs_pooler
@@ -416,7 +416,7 @@ def shorten_command(command: str, longest: int = MAX_COMMAND_LENGTH) -> str:
     return text if len(text) <= longest else f"{text[:longest]} …"
 
 
-class StepPrinter:
+class StepPrinter(ProgressListener):
     """A listener that prints a line for each finished step, and its changes."""
 
     def __init__(self, console: Console) -> None:

@@ -43,9 +43,8 @@ def open_cli_session(
     options: Options, console: Console, doing: str, needs: Needs, **more: Unpack[SessionKwargs]
 ) -> Iterator[Session]:
     """Call `open_session` with this console; on a terminal it prompts about unknown host keys."""
-    talk = UserInteraction(
-        console.prompter, warning_printer(console), StepPrinter(console) if options.verbose else None
-    )
+    watcher = StepPrinter(console).report_command if options.verbose else None
+    talk = UserInteraction(console.prompter, warning_printer(console), watcher)
     with open_session(options, doing, needs, talk, **more) as session:
         yield session
 

@@ -7,10 +7,13 @@ Work is either awaited or may be abandoned:
 - `run_in_background` and `call_later` delay neither the caller nor the exit. Use them where a host may hang.
 """
 
+import signal
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager
+from types import FrameType
 from typing import Any
 
 
@@ -74,3 +77,16 @@ def call_later(seconds: float, work: Callable[..., object], *arguments: object) 
     timer.daemon = True
     timer.start()
     return timer
+
+
+@contextmanager
+def signal_handler(number: int, handler: Callable[[int, FrameType | None], object]) -> Iterator[None]:
+    """Handle the signal during the block. This does nothing outside the main thread, which alone may set one."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    before = signal.signal(number, handler)
+    try:
+        yield
+    finally:
+        signal.signal(number, before)

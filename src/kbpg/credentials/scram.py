@@ -51,23 +51,15 @@ def is_verifier(value: Secret) -> bool:
     return found is not None and len(found[3]) == len(found[4]) == _KEY_CHARACTERS
 
 
-def make_verifier(password: Secret, *, salt: bytes | None = None, iterations: int = ITERATIONS) -> str:
-    """Return what PostgreSQL would store for `password`.
-
-    `salt` is random unless given; the same salt and iterations give the same verifier. Raises ValueError for
-    iterations outside 1 to `MAX_ITERATIONS`, or an empty salt.
-    """
+def make_verifier(password: Secret, *, salt: bytes | None = None) -> str:
+    """Return what PostgreSQL would store for `password`. `salt` is random unless given."""
     if is_verifier(password):
         return password.reveal()
-    if not 1 <= iterations <= MAX_ITERATIONS:
-        raise ValueError(f"iterations must be between 1 and {MAX_ITERATIONS}: {iterations}")
     if salt is None:
         salt = secrets.token_bytes(SALT_BYTES)
-    if not salt:
-        raise ValueError("the salt is empty")
-    stored_key, server_key = _derive_keys(password, salt, iterations)
+    stored_key, server_key = _derive_keys(password, salt, ITERATIONS)
     keys = f"{_encode_base64(stored_key)}:{_encode_base64(server_key)}"
-    return f"SCRAM-SHA-256${iterations}:{_encode_base64(salt)}${keys}"
+    return f"SCRAM-SHA-256${ITERATIONS}:{_encode_base64(salt)}${keys}"
 
 
 def verifier_matches(stored: str | None, password: Secret) -> bool:

@@ -1,8 +1,6 @@
 """The clients that write and read during a drill, and the comparison of their attempts with the stored rows."""
 
 import contextlib
-import os
-import socket
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -19,6 +17,7 @@ from kbpg.common.errors import HostError, NotConverged
 from kbpg.common.parallel import Task, join_tasks, run_in_background
 from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
+from kbpg.engine.transport.sql import disconnect
 from kbpg.inventory.client_timeouts import FAST_DETECTION_OPTIONS
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.services.client_sessions import DRILL_APPLICATION
@@ -176,8 +175,7 @@ class Client:
         connection = self._connection
         with contextlib.suppress(*CLIENT_ERRORS):
             if connection is not None:
-                with socket.socket(fileno=os.dup(connection.fileno())) as stream:
-                    stream.shutdown(socket.SHUT_RDWR)
+                disconnect(connection)
 
     def _run_attempts(self, connection: psycopg.Connection[Any]) -> None:
         attempt = self._attempt_read if self.access is AccessPath.READS else self._attempt_write

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from kbpg.common.errors import KbpgError, LongTransactions
 from kbpg.engine.facts import Facts, NotKnown
@@ -164,27 +164,20 @@ class Report:
         return bool(self.outcomes_with_status(Status.FAILED))
 
 
-class ProgressListener(Protocol):
-    """Receives progress events during a run."""
+class ProgressListener:
+    """Receives progress events during a run, and by default ignores them."""
 
     def step_started(self, step: Step) -> None:
-        return
+        pass
 
     def stage_started(self, step: Step, stage: Stage) -> None:
-        return
+        pass
 
     def resource_done(self, outcome: ResourceOutcome) -> None:
         """Called when a resource has reached its final status in this run."""
-        return
 
     def step_finished(self, step: Step, seconds: float, outcomes: Sequence[ResourceOutcome]) -> None:
         """Called when a step has finished, successfully or not."""
-        return
 
     def report_progress(self, place: str, text: str) -> None:
         """Report activity at a place, such as an image transfer."""
-        return
-
-
-class NullListener(ProgressListener):
-    """A listener that ignores all events."""

@@ -12,6 +12,7 @@ import math
 import os
 import queue
 import re
+import shlex
 import socket
 import stat
 import sys
@@ -378,6 +379,10 @@ MAX_WATCH_JOURNALS = 20
 _WATCH_JOURNAL_NAME = re.compile(r"[^-]+-monitoring-watch-\d+\.jsonl")
 
 
+CommandWatcher = Callable[[str, str, int | str, float], None]
+"""Receives the host, the masked text, the status and the seconds of each command (`-v`)."""
+
+
 def run_metadata(arguments: Sequence[str], inventory: Path) -> dict[str, object]:
     """Return the fields of a journal's first line: user, kbpg version, arguments and inventory.
 
@@ -407,6 +412,7 @@ class Journal(contextlib.AbstractContextManager["Journal"]):
         command: str,
         redactor: Redactor,
         about: Mapping[str, object] | None = None,
+        watcher: CommandWatcher | None = None,
     ) -> None:
         """Prepare the journal of `command`. `about` is the optional first line, from `run_metadata`."""
         self._started = started = datetime.now(UTC)
@@ -415,6 +421,7 @@ class Journal(contextlib.AbstractContextManager["Journal"]):
         self.path = directory / f"{started:%Y%m%dT%H%M%SZ}-{name}-{os.getpid()}.jsonl"
         self._made = False
         self._redactor = redactor
+        self._watcher = watcher
         self._lock = threading.Lock()
         self._descriptor: int | None = None
 
@@ -448,6 +455,8 @@ class Journal(contextlib.AbstractContextManager["Journal"]):
             "received": received,
         }
         self._write(entry)
+        if self._watcher:
+            self._watcher(host, self.mask(shlex.join(command)), status, seconds)
 
     def record_exit(self, code: int, ending: str) -> None:
         """Record kbpg's exit code and the reason for a failure (empty on success), and close the file.
@@ -542,7 +551,7 @@ MAX_READ_BYTES = 64 << 20
 """Bytes to read from one file, since `status --watch` may write for days. The rest counts as one damaged line."""
 
 
-class UnreadableJournal(Exception):
+class UnreadableJournal(KbpgError):
     """A journal cannot be read. The message gives the reason."""
 
 
@@ -577,15 +586,6 @@ def read_journal(directory: Path, name: str) -> RunRecord:
         return parse_journal(name, data.decode("utf-8", "replace"), running=running)
     except ValueError as problem:
         raise UnreadableJournal(f"{path}: file name has no valid timestamp") from problem
-
-
-def read_records(directory: Path, found: list[str]) -> Iterator[RunRecord | UnreadableJournal]:
-    """Yield each named journal, or the error if it cannot be read."""
-    for name in found:
-        try:
-            yield read_journal(directory, name)
-        except UnreadableJournal as problem:
-            yield problem
 
 
 # --- Copying a byte stream to several consumers ---

@@ -16,7 +16,7 @@ from kbpg.common.errors import HostError, KbpgError, LongTransactions, NotConver
 from kbpg.common.parallel import parallel_map
 from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.engine.canary import RecordedChange, RollbackLog, RollbackResult, WriteCanary
-from kbpg.engine.compare import Comparison, NullListener, ProgressListener, Report, ResourceOutcome, compare
+from kbpg.engine.compare import Comparison, ProgressListener, Report, ResourceOutcome, compare
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NoAnswer, merge_facts
 from kbpg.engine.gather import FactGatherer
@@ -234,7 +234,7 @@ class Run:
         self._before_interruption = before_interruption
         self._before_switchover = before_switchover
         self.context = context
-        self.listener = listener or NullListener()
+        self.listener = listener or ProgressListener()
         self.report = Report()
         self.reading = FactGatherer(context, hosts, controller, self.listener.report_progress)
         self._known = dict(known or {})

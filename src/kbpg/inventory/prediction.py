@@ -171,9 +171,6 @@ class DataLoss:
     bytes: int | None
     text: str
 
-    def to_json(self) -> dict[str, Any]:
-        return {"bytes": self.bytes, "text": self.text}
-
 
 def predict_recovery_times(inventory: Inventory) -> tuple[RecoveryPrediction, ...]:
     return tuple(predict_recovery_time(inventory, fault) for fault in PRIMARY_FAULTS)

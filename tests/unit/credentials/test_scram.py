@@ -105,11 +105,19 @@ def test_stored_key_and_server_key_must_both_match() -> None:
     st.binary(min_size=1, max_size=32),
 )
 def test_round_trip(password: str, salt: bytes) -> None:
-    stored = make_verifier(Secret(password), salt=salt, iterations=3)
-    assert stored.startswith("SCRAM-SHA-256$3:")
+    stored = make_verifier(Secret(password), salt=salt)
+    assert stored.startswith("SCRAM-SHA-256$4096:")
     assert verifier_matches(stored, Secret(password))
-    assert stored == make_verifier(Secret(password), salt=salt, iterations=3)
+    assert stored == make_verifier(Secret(password), salt=salt)
     assert not verifier_matches(stored, Secret(password + "a"))
+
+
+def test_a_verifier_with_other_iterations_matches(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("kbpg.credentials.scram.ITERATIONS", 3)
+        stored = make_verifier(PASSWORD)
+    assert stored.startswith("SCRAM-SHA-256$3:")
+    assert verifier_matches(stored, PASSWORD)
 
 
 def test_a_salt_is_random_and_16_bytes_long() -> None:
@@ -122,9 +130,3 @@ def test_a_salt_is_random_and_16_bytes_long() -> None:
 def test_bytes_that_are_not_utf8_are_hashed_as_they_are() -> None:
     undecodable = b"\xff\xfe".decode("utf-8", "surrogateescape")
     assert verifier_matches(make_verifier(Secret(undecodable)), Secret(undecodable))
-
-
-@pytest.mark.parametrize(("salt", "iterations"), [(b"", 4096), (b"salt", 0), (b"salt", 10_000_001)])
-def test_invalid_parameters_are_refused(salt: bytes, iterations: int) -> None:
-    with pytest.raises(ValueError, match=r"salt is empty|iterations must be"):
-        make_verifier(PASSWORD, salt=salt, iterations=iterations)

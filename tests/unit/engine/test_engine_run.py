@@ -23,7 +23,7 @@ from tests.fakes.small_cluster import (
 )
 
 from kbpg.common.errors import CommandFailed, ConnectionLost, HostError, KbpgError, NotConverged, Unreachable
-from kbpg.engine.compare import NullListener, Report, ResourceOutcome
+from kbpg.engine.compare import ProgressListener, Report, ResourceOutcome
 from kbpg.engine.facts import ConnectTimeout, Fact, Facts, LocalFact, NotKnown
 from kbpg.engine.gather import SLOW_HOST_TIMEOUT
 from kbpg.engine.model import (
@@ -794,7 +794,7 @@ def test_parallel_rollout_is_one_batch() -> None:
 # --- who watches -------------------------------------------------------------------------------------
 
 
-class Watching(NullListener):
+class Watching(ProgressListener):
     """A listener that records its events."""
 
     def __init__(self) -> None:

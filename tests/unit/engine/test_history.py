@@ -195,9 +195,13 @@ def test_non_journal_files_are_skipped_or_reported(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "20261128T061006Z-plan-1.jsonl")
     names = journals.list_journal_files(tmp_path)
     assert "notes.txt" not in names
-    found = list(journals.read_records(tmp_path, names))
-    assert [each.id for each in found if isinstance(each, RunRecord)] == [NAME.removesuffix(".jsonl")]
-    assert sorted(str(each).rpartition(": ")[2] for each in found if not isinstance(each, RunRecord)) == [
+    assert journals.read_journal(tmp_path, NAME).id == NAME.removesuffix(".jsonl")
+    reasons = []
+    for name in set(names) - {NAME}:
+        with pytest.raises(journals.UnreadableJournal) as failure:
+            journals.read_journal(tmp_path, name)
+        reasons.append(failure.value.message.rpartition(": ")[2])
+    assert sorted(reasons) == [
         "file name has no valid timestamp",
         "is a directory",
         "not a regular file",

@@ -365,13 +365,9 @@ def ordered(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, meanwhile: Callab
     def working(*_: object, **__: object) -> Iterator[Session]:
         yield Session(CONTEXT, None, cluster.hosts, FakeHost(), None)
 
-    def typed() -> bool:
-        meanwhile()
-        return True
-
     monkeypatch.setattr("kbpg.cli.session_setup.open_session_with_spinner", working)
     monkeypatch.setattr("kbpg.cli.session_setup.runtime_for_session", lambda *_: cluster.runtime())
-    monkeypatch.setattr(raft_commands, "_prompt_for_confirmation_word", typed)
+    monkeypatch.setattr(raft_commands, "_require_confirmation_word", lambda console: meanwhile())
     raft_commands.rebuild_store(Options(capabilities=CAPABILITIES), ())
 
 

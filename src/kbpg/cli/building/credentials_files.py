@@ -125,14 +125,12 @@ def _read_value(options: Options, name: str) -> Secret:
 
 def _change_variable(options: Options, path: Path, name: str, value: Secret | None) -> None:
     changed = edit.set_variable(path, name, value)
-    console = Console.from_options(options)
     stored = storage.locate(path)
-    if options.json:
-        console.print_json({"path": str(stored), "name": name, "changed": changed})
-    elif changed:
-        console.print_result([Line(f"wrote {stored}", Style.GOOD), Line("next: kbpg plan", Style.HINT)])
+    if changed:
+        lines = [Line(f"wrote {stored}", Style.GOOD), Line("next: kbpg plan", Style.HINT)]
     else:
-        console.print_result([Line(f"{name} already has this value")])
+        lines = [Line(f"{name} already has this value")]
+    Console.from_options(options).report({"path": str(stored), "name": name, "changed": changed}, lines)
 
 
 def _confirm(options: Options, action: str) -> None:

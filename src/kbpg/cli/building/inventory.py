@@ -90,10 +90,6 @@ def print_inventory_summary(inventory: Inventory, how: str, *, as_json: bool) ->
         document = {"path": str(inventory.path), "cluster": inventory.cluster.name, **names}
         typer.echo(json.dumps(document, indent=2, ensure_ascii=False))
         return
-    hosts = _format_count(len(inventory.db), "db host", "db hosts")
-    proxies = _format_count(len(inventory.proxies), "proxy", "proxies")
+    hosts = "1 db host" if len(inventory.db) == 1 else f"{len(inventory.db)} db hosts"
+    proxies = "1 proxy" if len(inventory.proxies) == 1 else f"{len(inventory.proxies)} proxies"
     typer.echo(f"{inventory.path}: {how}, cluster {inventory.cluster.name}: {hosts}, {proxies}")
-
-
-def _format_count(number: int, one: str, many: str) -> str:
-    return f"{number} {one if number == 1 else many}"

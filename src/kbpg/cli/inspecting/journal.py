@@ -11,7 +11,7 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_with_subcommands, defers_to_subcommand, split_host_names
 from kbpg.cli.output import format_count, format_table, shorten_command
-from kbpg.common.errors import KbpgError, UsageError
+from kbpg.common.errors import UsageError
 from kbpg.engine import journal
 from kbpg.engine.journal import JournalEntry, RunRecord, matching_runs
 from kbpg.engine.needs import NO_SESSION
@@ -48,10 +48,7 @@ def show_runs(options: Options, *, last: int, hosts: Collection[str], changes: b
 
 def _journal_file_names(options: Options) -> list[str]:
     """Return the journal file names, newest first. Raises `UsageError` if there are none and no inventory."""
-    try:
-        names = journal.list_journal_files(options.journal_directory)
-    except journal.UnreadableJournal as problem:
-        raise KbpgError(str(problem)) from problem
+    names = journal.list_journal_files(options.journal_directory)
     if not names and not options.inventory_path.exists():
         hint = "specify the inventory with -i PATH; the journal is stored next to it"
         raise UsageError(f"{options.inventory_path}: no such file, and no journal next to it", hint=hint)
@@ -59,11 +56,11 @@ def _journal_file_names(options: Options) -> list[str]:
 
 
 def _read_run_records(console: Console, options: Options, names: list[str]) -> Iterator[RunRecord]:
-    for record in journal.read_records(options.journal_directory, names):
-        if isinstance(record, RunRecord):
-            yield record
-        else:
-            console.log_line(f"skipping {record}", Style.WARNING)
+    for name in names:
+        try:
+            yield journal.read_journal(options.journal_directory, name)
+        except journal.UnreadableJournal as problem:
+            console.log_line(f"skipping {problem}", Style.WARNING)
 
 
 def _format_run_list(found: list[RunRecord], names: list[str]) -> list[Line]:
@@ -264,10 +261,7 @@ def show(
         )
     if len(meant) > 1:
         raise UsageError(f"{which} matches {len(meant)} runs", detail=meant[:10], hint="specify one of them")
-    try:
-        record = journal.read_journal(options.journal_directory, f"{meant[0]}.jsonl")
-    except journal.UnreadableJournal as problem:
-        raise KbpgError(str(problem)) from problem
+    record = journal.read_journal(options.journal_directory, f"{meant[0]}.jsonl")
     kept = record.filter_entries(hosts, acts=changes)
     lines = [*_format_run_header(record), Line(), *_format_entries(kept, whole=bool(options.verbose))]
     if omitted := len(record.entries) - len(kept.entries):

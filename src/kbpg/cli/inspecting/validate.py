@@ -14,8 +14,8 @@ from kbpg.cli.output import format_production_gaps
 from kbpg.cli.report.acceptance import OUTCOME_SYMBOLS, Document, build_report, seconds, summarize_results
 from kbpg.cli.report.files import prepare_report_directory, write_report_files
 from kbpg.cli.session import UserInteraction, open_session
-from kbpg.cli.session.threads import interrupt_handler
 from kbpg.cli.session_setup import warning_printer
+from kbpg.common.parallel import signal_handler
 from kbpg.credentials.model import SERVICE_SECRETS
 from kbpg.drills.measurements import load_measurements_by_fault
 from kbpg.engine.needs import Access, Needs, Situation
@@ -56,7 +56,7 @@ def validate(
                 UserInteraction(console.prompter, warning_printer(console)),
             ) as session,
             # Ctrl-C must leave the connections open, which are needed to drop the test table
-            interrupt_handler(signal.default_int_handler),
+            signal_handler(signal.SIGINT, signal.default_int_handler),
         ):
             found = acceptance.validate(
                 session.context, session.found, session.hosts, session.unreachable, console.show_spinner

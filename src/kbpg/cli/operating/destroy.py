@@ -136,7 +136,7 @@ def _confirm_and_destroy(
     if refusal := why_not_destroy(runtime, before, removal_options):
         raise refusal
     if removal_options.with_data:
-        confirm = _ask_for_name(target) if confirm is None else confirm
+        confirm = _ask_for_name(console, target) if confirm is None else confirm
     else:
         require_confirmation(options, console, "remove all of this? the data is kept", "nothing was removed")
     console.show_spinner("destroy")
@@ -148,14 +148,12 @@ def _confirm_and_destroy(
     return target, uninstall.destroy(runtime, before, removal_options)
 
 
-def _ask_for_name(target: Target) -> str:
+def _ask_for_name(console: Console, target: Target) -> str | None:
     """Raises `Refused` without a terminal: --yes alone does not allow deleting data."""
     name = target.full_name
     if not sys.stdin.isatty():
         raise Refused("nothing was removed", hint=f"use --confirm {name} to proceed without a prompt")
-    sys.stderr.write(f'the data of {name} will be deleted permanently; type "{name}" to continue: ')
-    sys.stderr.flush()
-    return sys.stdin.readline().strip()
+    return console.prompt(f'the data of {name} will be deleted permanently; type "{name}" to continue')
 
 
 def _unconfirmed(target: Target) -> Refused:

@@ -18,7 +18,12 @@ from kbpg.cli.options import (
     single_host_name,
     split_host_names,
 )
-from kbpg.cli.recovering.fence import FENCE_AND_SWITCH_NEEDS, FENCE_NEEDS, fence_primary, format_possible_loss
+from kbpg.cli.recovering.fence import (
+    FAILOVER_NEEDS,
+    FENCE_AND_SWITCH_NEEDS,
+    fence_primary,
+    format_possible_loss,
+)
 from kbpg.cli.session import Session
 from kbpg.cli.session_setup import (
     confirm_switchover,
@@ -71,13 +76,6 @@ RECONNECT_NEEDS = Needs(
     runs_despite={*ANY_SITE, Situation.UNREACHABLE_HOST, Situation.UPGRADE},
     secrets=frozenset({"PGBOUNCER_AUTH_PASS"}),
 )
-FAILOVER_NEEDS = Needs(
-    Access.OPERATE,
-    runs_despite=ANY_OUTAGE,
-    effects={Effect.RESTORES_PRIMARY},
-    secrets=NODE_SECRETS,
-    connect_deadline=SHORT_DEADLINE,
-)
 MAINTENANCE_NEEDS = Needs(
     Access.OPERATE,
     runs_despite={*ANY_SITE, Situation.UNREACHABLE_HOST, Situation.UPGRADE, Situation.PASSWORD_ROTATION},
@@ -99,24 +97,6 @@ def _format_switchover_result(done: SwitchoverResult, *, rejoined: bool) -> list
             Line(f"warning: {done.leaving} is not streaming yet; check it with kbpg diagnose", Style.WARNING),
         ]
     return [*lines, *_format_proxy_problems(done.problems)]
-
-
-def restart_postgresql(
-    options: Options, hosts: Sequence[str], without: Sequence[str], *, pending: bool
-) -> int:
-    """Restart PostgreSQL on these db hosts, or on all, and return the exit code."""
-    inventory = load(options.inventory_path)
-    chosen = _select_db_hosts(inventory, hosts)
-    _require_known_proxies(inventory, without)
-    with open_command(options, "restart", SWITCHOVER_NEEDS) as (console, session, runtime):
-        _require_proxies_reachable(session, without)
-        started = time.monotonic()
-        confirm = partial(confirm_switchover, options, console)
-        done = restart_nodes(runtime, chosen, pending=pending, without=without, before_switchover=confirm)
-        seconds = time.monotonic() - started
-        document = {"restarted": done.hosts, "seconds": round(seconds, 3), "problems": done.problems}
-        console.report(document, _format_restart_result(done, seconds))
-    return int(Exit.FAILED if done.problems else Exit.OK)
 
 
 def _select_db_hosts(inventory: Inventory, hosts: Sequence[str]) -> list[str]:
@@ -183,34 +163,6 @@ def _format_maintenance_mode(seen: patroni_pause.PauseObservation) -> list[Line]
     return lines
 
 
-def run_failover(options: Options, to: str, *, accept_loss: bool) -> None:
-    """Show what would be lost, and promote `to` if the user agreed."""
-    inventory = load(options.inventory_path)
-    inventory.require_db_host(inventory.host(to).name)
-    inventory.topology.require_promotable(to)
-    with open_command(options, "failover", FAILOVER_NEEDS) as (console, _, runtime):
-        if accept_loss and (waiting := read_state_if_waiting_alone(runtime, to)):
-            _continue_alone(options, console, runtime, waiting)
-            return
-        outage = read_failover_state(runtime)
-        console.stop_spinner()
-        action = Promote(to)
-        permit = require_permit(outage, action, given_up=runtime.context.db_names if accept_loss else ())
-        candidate = outage.node(to)
-        console.log([*format_wal_positions(outage), *format_data_loss(outage, permit)])
-        is_alone = leaves_one_node(outage, to)
-        if is_alone:
-            console.log(format_single_copy_warning(inventory, to))
-        _require_yes(options)
-        console.show_spinner(f"failover to {to}")
-        timeline = fail_over(runtime, outage, action, permit)
-        if is_alone:
-            allow_single_copy(runtime, to)
-        await_commit(runtime, to)
-    document = _failover_result_to_json(outage, candidate, timeline)
-    console.report(document, _format_failover_result(outage, to, timeline))
-
-
 def _require_yes(options: Options) -> None:
     if not options.yes:
         raise Refused("nothing was changed", hint="use --yes to proceed")
@@ -230,29 +182,6 @@ def _continue_alone(options: Options, console: Console, runtime: Runtime, outage
         Line("bring a replica back with kbpg diagnose", Style.HINT),
     ]
     console.report(document, lines)
-
-
-def resolve_split_brain(options: Options, to: str) -> None:
-    """Show how the primaries differ, and keep only `to` after confirmation."""
-    inventory = load(options.inventory_path)
-    inventory.require_db_host(to)
-    with open_command(options, "failover", FAILOVER_NEEDS) as (console, _, runtime):
-        plan = split_brain.plan_resolution(runtime, to)
-        lines = describe_divergence(plan.branches)
-        lines += [f"{name}: rename its data directory, and clone {to}" for name in plan.replaced]
-        if split_brain.needs_new_timeline(runtime, plan):
-            lines.append(f"{to}: restart on a new timeline, which empties unlogged tables")
-        console.stop_spinner()
-        console.log([Line(text) for text in lines])
-        console.log(format_possible_loss(name for name in plan.at_risk if name not in plan.replaced))
-        if plan.leaves_one_node:
-            console.log(format_single_copy_warning(inventory, to))
-        require_confirmation(options, console, f"continue with only the writes that {to} has?")
-        console.show_spinner(f"failover to {to}")
-        kept = split_brain.resolve(runtime, plan)
-    places = [Line(f"{name}: its former data is in {', '.join(paths)}") for name, paths in kept.items()]
-    document = {"leader": to, "kept": kept}
-    console.report(document, [Line(f"{to} is the only primary", Style.GOOD), *places])
 
 
 def format_wal_positions(outage: Outage) -> list[Line]:
@@ -344,12 +273,35 @@ def failover(
             hint="name the db host to promote; if the primary hangs, use kbpg failover fence",
         )
     options: Options = replace(ctx.obj, ignore_unfinished=ignore_unfinished)
-    run_failover(options, to, accept_loss=accept_loss)
+    inventory = load(options.inventory_path)
+    inventory.require_db_host(inventory.host(to).name)
+    inventory.topology.require_promotable(to)
+    with open_command(options, "failover", FAILOVER_NEEDS) as (console, _, runtime):
+        if accept_loss and (waiting := read_state_if_waiting_alone(runtime, to)):
+            _continue_alone(options, console, runtime, waiting)
+            return
+        outage = read_failover_state(runtime)
+        console.stop_spinner()
+        action = Promote(to)
+        permit = require_permit(outage, action, given_up=runtime.context.db_names if accept_loss else ())
+        candidate = outage.node(to)
+        console.log([*format_wal_positions(outage), *format_data_loss(outage, permit)])
+        is_alone = leaves_one_node(outage, to)
+        if is_alone:
+            console.log(format_single_copy_warning(inventory, to))
+        _require_yes(options)
+        console.show_spinner(f"failover to {to}")
+        timeline = fail_over(runtime, outage, action, permit)
+        if is_alone:
+            allow_single_copy(runtime, to)
+        await_commit(runtime, to)
+    document = _failover_result_to_json(outage, candidate, timeline)
+    console.report(document, _format_failover_result(outage, to, timeline))
 
 
 @failover_app.command("fence")
-@declares(READ_RESPONSIVE_HOSTS, FENCE_NEEDS)
-@declares(READ_RESPONSIVE_HOSTS, FENCE_AND_SWITCH_NEEDS, FENCE_NEEDS, when="--to HOST")
+@declares(READ_RESPONSIVE_HOSTS, FAILOVER_NEEDS)
+@declares(READ_RESPONSIVE_HOSTS, FENCE_AND_SWITCH_NEEDS, FAILOVER_NEEDS, when="--to HOST")
 def fence(
     ctx: typer.Context,
     to: Annotated[
@@ -376,7 +328,25 @@ def demote_others(
     The data of the other primaries is set aside, and they are cloned again.
     """
     options: Options = replace(ctx.obj, ignore_unfinished=ignore_unfinished)
-    resolve_split_brain(options, to)
+    inventory = load(options.inventory_path)
+    inventory.require_db_host(to)
+    with open_command(options, "failover", FAILOVER_NEEDS) as (console, _, runtime):
+        plan = split_brain.plan_resolution(runtime, to)
+        lines = describe_divergence(plan.branches)
+        lines += [f"{name}: rename its data directory, and clone {to}" for name in plan.replaced]
+        if split_brain.needs_new_timeline(runtime, plan):
+            lines.append(f"{to}: restart on a new timeline, which empties unlogged tables")
+        console.stop_spinner()
+        console.log([Line(text) for text in lines])
+        console.log(format_possible_loss(name for name in plan.at_risk if name not in plan.replaced))
+        if plan.leaves_one_node:
+            console.log(format_single_copy_warning(inventory, to))
+        require_confirmation(options, console, f"continue with only the writes that {to} has?")
+        console.show_spinner(f"failover to {to}")
+        kept = split_brain.resolve(runtime, plan)
+    places = [Line(f"{name}: its former data is in {', '.join(paths)}") for name, paths in kept.items()]
+    document = {"leader": to, "kept": kept}
+    console.report(document, [Line(f"{to} is the only primary", Style.GOOD), *places])
 
 
 @app.command("pause")
@@ -498,9 +468,20 @@ def restart(
     Before each restart, all other nodes must be streaming and have a quorum. PgBouncer clients see no error.
     """
 
-    raise typer.Exit(
-        restart_postgresql(ctx.obj, split_host_names(host), tuple(without or ()), pending=pending)
-    )
+    options: Options = ctx.obj
+    without = without or []
+    inventory = load(options.inventory_path)
+    chosen = _select_db_hosts(inventory, split_host_names(host))
+    _require_known_proxies(inventory, without)
+    with open_command(options, "restart", SWITCHOVER_NEEDS) as (console, session, runtime):
+        _require_proxies_reachable(session, without)
+        started = time.monotonic()
+        confirm = partial(confirm_switchover, options, console)
+        done = restart_nodes(runtime, chosen, pending=pending, without=without, before_switchover=confirm)
+        seconds = time.monotonic() - started
+        document = {"restarted": done.hosts, "seconds": round(seconds, 3), "problems": done.problems}
+        console.report(document, _format_restart_result(done, seconds))
+    raise typer.Exit(int(Exit.FAILED if done.problems else Exit.OK))
 
 
 def _reinitialize_from_backup(runtime: Runtime, host: str) -> str:

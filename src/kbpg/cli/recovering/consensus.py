@@ -148,7 +148,7 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> None:
         require_may_rebuild(before)
         console.log([*format_rebuild_plan(before), *_format_single_copy(runtime, without)])
         if not options.yes:
-            _require_confirmation_word()
+            _require_confirmation_word(console)
         console.show_spinner("consensus rebuild")
         before = _recheck_after_confirmation(work, before)
         recovery.begin()
@@ -174,7 +174,7 @@ def _rebuild_empty(
     lines += _format_single_copy(runtime, without)
     console.log([*lines, *_format_power_off_warning([name for name in without if name not in runtime.hosts])])
     if not options.yes:
-        _require_confirmation_word()
+        _require_confirmation_word(console)
         now = store_operations(runtime).plan_rebuild(without)  # a host may have come back meanwhile
         if not isinstance(now, RebuildPlan):
             raise Refused("nothing was changed: the store's state has changed", hint="run the command again")
@@ -202,7 +202,7 @@ def _rebuild_new_store(
     plan = f"all nodes restart on {store}, which starts empty; the one with the most WAL will be the primary"
     console.log([Line(plan), *_format_single_copy(work.new, without), *_format_power_off_warning(without)])
     if not options.yes:
-        _require_confirmation_word()
+        _require_confirmation_word(console)
         work.check()  # a host may have come back meanwhile
     leader = work.run()
     _allow_single_copy_if_alone(work.new, leader, without)
@@ -243,8 +243,9 @@ def _format_power_off_warning(without: Sequence[str]) -> list[Line]:
     return [Line(risk, Style.WARNING)] if without else []
 
 
-def _require_confirmation_word() -> None:
-    if not _prompt_for_confirmation_word():
+def _require_confirmation_word(console: Console) -> None:
+    question = f'type "{CONFIRMATION_WORD}" to continue'
+    if not (sys.stdin.isatty() and console.prompt(question) == CONFIRMATION_WORD):
         raise Refused("nothing was changed", hint="use --yes to proceed without confirmation")
 
 
@@ -261,15 +262,6 @@ def _recheck_after_confirmation(work: Rebuild, shown: BeforeRebuild) -> BeforeRe
             hint="run the command again",
         )
     return now
-
-
-def _prompt_for_confirmation_word() -> bool:
-    """Return whether the user types the confirmation word; False without a terminal."""
-    if not sys.stdin.isatty():
-        return False
-    sys.stderr.write(f'type "{CONFIRMATION_WORD}" to continue: ')
-    sys.stderr.flush()
-    return sys.stdin.readline().strip() == CONFIRMATION_WORD
 
 
 def format_members(found: Consensus) -> list[Line]:

@@ -17,14 +17,14 @@ from kbpg.inventory.load import load
 from kbpg.operations import fence
 from kbpg.services.serving import effective_context, effective_context_facts
 
-FENCE_NEEDS = Needs(
+FAILOVER_NEEDS = Needs(
     Access.OPERATE,
     runs_despite=ANY_OUTAGE,
     effects={Effect.RESTORES_PRIMARY},
     secrets=NODE_SECRETS,
     connect_deadline=SHORT_DEADLINE,
 )
-FENCE_AND_SWITCH_NEEDS = replace(FENCE_NEEDS, secrets=SERVICE_SECRETS)
+FENCE_AND_SWITCH_NEEDS = replace(FAILOVER_NEEDS, secrets=SERVICE_SECRETS)
 """With `--to`, a switchover may follow."""
 
 
@@ -32,7 +32,7 @@ def fence_primary(options: Options, to: str, *, accept_loss: bool) -> None:
     inventory = load(options.inventory_path)
     if to:
         inventory.require_db_host(to)
-    needs = FENCE_AND_SWITCH_NEEDS if to else FENCE_NEEDS
+    needs = FENCE_AND_SWITCH_NEEDS if to else FAILOVER_NEEDS
     with Console.from_options(options) as console:
         plan = _plan(options, console, [host.name for host in inventory.db], accept_loss=accept_loss)
         if plan.leaves_one_node:
@@ -84,7 +84,9 @@ def format_possible_loss(names: Iterable[str]) -> list[Line]:
 def _kill_over_ssh(options: Options, console: Console, primary: str) -> None:
     console.log_line(f"Patroni on {primary} did not fence it; killing its container", Style.WARNING)
     try:
-        with open_session_with_spinner(options, console, "failover", FENCE_NEEDS, only=[primary]) as session:
+        with open_session_with_spinner(
+            options, console, "failover", FAILOVER_NEEDS, only=[primary]
+        ) as session:
             if primary in session.unreachable:
                 raise session.unreachable[primary]
             fence.kill_container(session.hosts[primary])

@@ -138,7 +138,7 @@ def _build_recovery_section(subject: AcceptanceSubject, drills: Mapping[str, Dri
             _build_fault_entry(each, drills.get(each.fault.value))
             for each in predict_recovery_times(inventory)
         ],
-        "loss": predict_data_loss(inventory, replicas).to_json(),
+        "loss": asdict(predict_data_loss(inventory, replicas)),
         "timers": {
             "ttl": timers.ttl,
             "loop_wait": timers.loop_wait,

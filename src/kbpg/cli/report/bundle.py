@@ -58,7 +58,7 @@ class Bundle:
         """A part that fails does not stop the others."""
         try:
             yield
-        except (KbpgError, NotKnown, journal.UnreadableJournal) as error:
+        except (KbpgError, NotKnown) as error:
             self.note_missing(f"{part}: {error}")
 
     def add_versions(self, hosts: Mapping[str, Reader]) -> None:

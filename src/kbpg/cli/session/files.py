@@ -28,37 +28,17 @@ def read_context(
     options: Options,
     *,
     credentials_exist: bool = False,
-    new_keys: bool = False,
-    salvaging: bool = False,
-    secrets: frozenset[str] | None = None,
-) -> tuple[Context, ParsedCredentialsFile | None]:
-    """Read inventory and credentials; no host is contacted and nothing is written.
-
-    If the credentials file is missing or incomplete, passwords are generated in memory, unless `credentials_exist` is
-    set. See `Effect.REPLACES_KEYS`, `Access.SALVAGE` and `Needs.secrets` for the others. Expired certificates are not
-    an error. Raises `InputError`.
-    """
-    context, found = load_inventory_and_credentials(
-        options, early=False, new_keys=new_keys, salvaging=salvaging, secrets=secrets
-    )
-    if credentials_exist:
-        require_complete_credentials(context, found)
-    return context, found
-
-
-def load_inventory_and_credentials(
-    options: Options,
-    *,
-    early: bool,
+    early: bool = False,
     new_keys: bool = False,
     lenient: bool = False,
     salvaging: bool = False,
     secrets: frozenset[str] | None = None,
 ) -> tuple[Context, ParsedCredentialsFile | None]:
-    """Read the inventory, credentials and certificates; `early` reissues in memory those that expire soon.
+    """Read the inventory, credentials and certificates. Nothing is written. Raises `InputError`.
 
-    `new_keys`: all are reissued. `lenient`: keys that other users can read are not an error. `salvaging`: without a
-    credentials file, the external secrets are not required.
+    Missing passwords are generated in memory, unless `credentials_exist` is set. `early` reissues in memory the
+    certificates that expire soon, and `new_keys` all; otherwise expired ones are not an error. `lenient`: keys that
+    other users can read are not an error. See `Access.SALVAGE` and `Needs.secrets` for the others.
     """
     inventory = load(options.inventory_path)
     for name in sorted(options.limit):
@@ -87,7 +67,10 @@ def load_inventory_and_credentials(
         etcd_certificates=load_etcd_certificates(inventory, lenient=lenient),
         capabilities=options.capabilities,
     )
-    return with_unfinished_rotation(context, found), found
+    context = with_unfinished_rotation(context, found)
+    if credentials_exist:
+        require_complete_credentials(context, found)
+    return context, found
 
 
 def with_unfinished_rotation(context: Context, found: ParsedCredentialsFile | None) -> Context:

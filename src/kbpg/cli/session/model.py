@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from kbpg.cluster.records.keeper import Records
 from kbpg.common.errors import HostError
@@ -10,6 +10,7 @@ from kbpg.common.prompts import YesNoPrompt
 from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.engine.context import Context
 from kbpg.engine.facts import FactStore
+from kbpg.engine.journal import CommandWatcher
 from kbpg.engine.lock import HostLocks
 from kbpg.engine.transport.host import Writer
 from kbpg.engine.transport.settings import Recorder
@@ -38,14 +39,6 @@ class Session:
     known: FactStore = field(default_factory=FactStore)
     records: Records | None = None
     locks: HostLocks = field(default_factory=HostLocks)
-
-
-class CommandWatcher(Protocol):
-    """Receives each command that ran on a host, with secrets masked."""
-
-    def report_command(self, host: str, command: str, status: int | str, seconds: float) -> None:
-        """Report a finished command: its exit status, or the reason why it has none, and its duration."""
-        ...
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from kbpg.cli.session import checks
-from kbpg.cli.session.files import load_inventory_and_credentials
+from kbpg.cli.session.files import read_context
 from kbpg.cli.session.host_secrets import with_missing_certificates, with_missing_passwords
 from kbpg.cli.session.journaling import open_journal
 from kbpg.cli.session.model import NO_INTERACTION, Session, UserInteraction
@@ -171,7 +171,7 @@ class _LocalFiles:
 
 
 def _read_local_files(options: Options, needs: Needs, warn: Callable[[str], None]) -> _LocalFiles:
-    context, credentials = load_inventory_and_credentials(
+    context, credentials = read_context(
         options,
         early=Effect.RENEWS_CERTIFICATES in needs.effects,
         new_keys=Effect.REPLACES_KEYS in needs.effects,

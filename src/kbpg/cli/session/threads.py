@@ -3,12 +3,10 @@
 import contextlib
 import importlib
 import signal
-import threading
-from collections.abc import Callable, Iterator, Sequence
-from types import FrameType
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from kbpg.common.parallel import Task, run_in_background
+from kbpg.common.parallel import Task, run_in_background, signal_handler
 from kbpg.engine.context import Context
 from kbpg.engine.preparation import Preparation
 
@@ -45,16 +43,4 @@ def close_on_interrupt(hosts: Sequence[SshHost]) -> contextlib.AbstractContextMa
         signal.signal(signal.SIGINT, signal.default_int_handler)
         raise KeyboardInterrupt
 
-    return interrupt_handler(handle_sigint)
-
-
-@contextlib.contextmanager
-def interrupt_handler(handler: Callable[[int, FrameType | None], object]) -> Iterator[None]:
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    before = signal.signal(signal.SIGINT, handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGINT, before)
+    return signal_handler(signal.SIGINT, handle_sigint)

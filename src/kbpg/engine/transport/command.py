@@ -25,7 +25,7 @@ from typing import Any
 import paramiko
 
 from kbpg.common.errors import CommandTimeout, ConnectionLost, HostError
-from kbpg.common.parallel import Task, join_tasks, run_in_background
+from kbpg.common.parallel import Task, join_tasks, run_in_background, signal_handler
 from kbpg.common.secret import Secret
 from kbpg.common.wait import Poll
 from kbpg.engine.transport.connection import DEAD_PEER_TIMEOUT, SshTransport, close_all
@@ -689,18 +689,9 @@ class Terminal:
         finally:
             termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)
 
-    @contextlib.contextmanager
-    def _forward_window_resizes(self, channel: Any) -> Iterator[None]:
-        if threading.current_thread() is not threading.main_thread():
-            yield
-            return
-
+    def _forward_window_resizes(self, channel: Any) -> AbstractContextManager[None]:
         def on_resize(signum: int, frame: object) -> None:
             with contextlib.suppress(Exception):
                 channel.resize_pty(*self.size())
 
-        before = signal.signal(signal.SIGWINCH, on_resize)
-        try:
-            yield
-        finally:
-            signal.signal(signal.SIGWINCH, before)
+        return signal_handler(signal.SIGWINCH, on_resize)
