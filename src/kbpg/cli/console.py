@@ -50,7 +50,6 @@ def print_stderr(*lines: str) -> None:
 
 
 def report_error(error: KbpgError, options: Options) -> int:
-    """Print the error and return its exit code."""
     lines = error.lines()
     if not isinstance(error, InventoryError | CredentialsError):
         # Errors in files already begin with the file name and line
@@ -61,7 +60,6 @@ def report_error(error: KbpgError, options: Options) -> int:
 
 
 def report_usage_error(error: Exception) -> int:
-    """Print typer's `error` about the command line and return the exit code."""
     if type(error).__name__ == "NoArgsIsHelpError":
         print_stderr(str(getattr(error, "message", "")))
         return int(Exit.INPUT)
@@ -98,7 +96,6 @@ def record_exit_code(code: int, options: Options) -> None:
 
 
 def report_crash(error: BaseException, options: Options) -> int:
-    """Report an internal error and return the exit code."""
     options.run.ending = _print_and_save_crash(error, options)
     return int(Exit.FAILED)
 
@@ -175,7 +172,6 @@ class Line:
 
 
 def to_plain_text(lines: Iterable[Line]) -> str:
-    """Return the lines as uncoloured text, each with a trailing newline."""
     return "".join(f"{line.text.rstrip()}\n" for line in lines)
 
 
@@ -454,7 +450,6 @@ def with_leading_blank_line(shown: list[Line]) -> list[Line]:
 
 
 def join_and_wrap(parts: Sequence[str]) -> list[str]:
-    """Join the parts with commas, wrapping at `WIDTH`."""
     found = [parts[0]]
     for part in parts[1:]:
         if len(found[-1]) + len(part) + 2 <= WIDTH:
@@ -465,5 +460,4 @@ def join_and_wrap(parts: Sequence[str]) -> list[str]:
 
 
 def truncate(text: str, width: int = WIDTH) -> str:
-    """Truncate `text` to `width` columns, with an ellipsis."""
     return text if len(text) <= width else f"{text[: width - 1]}…"

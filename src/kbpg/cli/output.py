@@ -330,7 +330,6 @@ def masked_connection_strings(context: Context) -> dict[str, str]:
 
 
 def suggested_command(context: Context, *words: str) -> str:
-    """Return a kbpg command line for the current inventory, ready to paste into a shell."""
     return format_kbpg_command(context.inventory.path, *words)
 
 
@@ -417,8 +416,6 @@ def shorten_command(command: str, longest: int = MAX_COMMAND_LENGTH) -> str:
 
 
 class StepPrinter(ProgressListener):
-    """A listener that prints a line for each finished step, and its changes."""
-
     def __init__(self, console: Console) -> None:
         self._console = console
         self._stage: list[ResourceOutcome] = []

@@ -30,7 +30,6 @@ class SessionKwargs(TypedDict, total=False):
 
 
 def peer_options(options: Options, peer: Inventory) -> Options:
-    """Return the options for a session with the other site."""
     return replace(options, chosen=peer.path, limit=frozenset())
 
 
@@ -67,7 +66,6 @@ def open_session_with_spinner(
 
 
 def runtime_for_session(session: Session, console: Console) -> Runtime:
-    """Return the `Runtime` for an operation, with its progress notes printed on the console."""
     return make_cluster_runtime(
         session.context, session.hosts, session.controller, StepPrinter(console).report_progress
     )

@@ -34,8 +34,6 @@ from enum import IntEnum
 
 
 class Exit(IntEnum):
-    """Process exit codes."""
-
     OK = 0
     FAILED = 1
     INPUT = 2
@@ -57,7 +55,6 @@ class KbpgError(Exception):
         self.hint = hint
 
     def lines(self) -> list[str]:
-        """Return the text to show: the message, the details indented, and the hint."""
         shown = [self.message, *(f"  {line}" for line in self.detail)]
         if self.hint:
             shown.append(f"hint: {self.hint}")
@@ -91,8 +88,6 @@ class UsageError(InputError):
 
 
 class HostError(KbpgError):
-    """A failure on one host, or while connecting to it."""
-
     def __init__(
         self, host: str, message: str, *, detail: Sequence[str] = (), hint: str | None = None
     ) -> None:

@@ -71,7 +71,6 @@ def detect_encoding(data: bytes) -> str:
 
 
 def _normalize_boms_and_newlines(text: str) -> str:
-    """Remove byte order marks, including those of concatenated files, and convert line endings to LF."""
     text = re.sub(r"\r+\n", "\n", text)
     if "\n" not in text:
         text = text.replace("\r", "\n")
@@ -160,7 +159,6 @@ DIRECTORY_MODE = 0o700
 
 
 def default_file_mode() -> int:
-    """Return the mode that the umask gives a new file."""
     umask = os.umask(0o077)
     os.umask(umask)
     return 0o666 & ~umask
@@ -202,7 +200,6 @@ _NO_HARD_LINK_ERRNOS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOS
 def _write_temporary_file(
     file: Path, content: bytes, mode: int, owner: tuple[int, int] | None
 ) -> Iterator[Path]:
-    """Write `content` to a temporary file next to `file`, yield its path, and remove it afterwards."""
     temporary = file.with_name(f".{file.name}.new")
     temporary.unlink(missing_ok=True)
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW

@@ -86,12 +86,10 @@ class SudoPasswords:
         learn([*self._taken.values(), *([self.given] if self.given else [])])
 
     def register_for_masking(self, password: Secret) -> None:
-        """Register a password for masking before it is tried."""
         self._learn([password])
 
     def remember_accepted(self, user: str, password: Secret) -> None:
         self._taken[user] = password
 
     def accepted_password(self, user: str) -> Secret | None:
-        """Return the password that a host last accepted for `user`."""
         return self._taken.get(user)

@@ -199,8 +199,6 @@ BETWEEN_DRILLS = "between two"
 
 @dataclass(frozen=True)
 class UndoPlan:
-    """The content of the state file: the drill, its target host, and the undo steps in order."""
-
     drill: str
     target: str
     undo: tuple[UndoStep, ...]

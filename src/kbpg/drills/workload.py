@@ -27,8 +27,6 @@ from kbpg.services.connection_strings import ca_file_path, tls_verify_options
 
 
 class AccessPath(StrEnum):
-    """How a client reaches the database."""
-
     POOLED = "pooled"
     """PgBouncer on 6432."""
     DIRECT = "direct"
@@ -40,8 +38,6 @@ class AccessPath(StrEnum):
 
 
 class AttemptOutcome(StrEnum):
-    """The outcome of an attempt, as the client saw it."""
-
     ACKNOWLEDGED = "acknowledged"
     REFUSED = "refused"
     """The transaction definitely did not commit."""
@@ -136,7 +132,6 @@ class Client:
         self._warned = False
 
     def run(self) -> None:
-        """Connect and run attempts, reconnecting after each error."""
         while not self._ends.is_set():
             begun = self.clock()
             stack = ExitStack()
@@ -157,7 +152,6 @@ class Client:
         return (self.attempts[-1].error if self.attempts else "") or "no response"
 
     def success_begun_after(self, since: float) -> Attempt | None:
-        """Return the last attempt, if it began after `since` and succeeded."""
         last = self.attempts[-1] if self.attempts else None
         return last if last and last.begun > since and last.outcome is AttemptOutcome.ACKNOWLEDGED else None
 
@@ -288,8 +282,6 @@ def monotonic_since(start: float) -> Callable[[], float]:
 
 @dataclass(frozen=True)
 class StoredRow:
-    """A row in the table: its client, its number, and how many copies exist."""
-
     client: int
     n: int
     copies: int
@@ -406,8 +398,6 @@ class ClientMix:
 
 
 class Workload:
-    """The clients of one drill, which run from `start` to `stop`."""
-
     def __init__(self, context: Context, crowd: ClientMix, clock: Callable[[], float]) -> None:
         self.clock = clock
         ports = context.inventory.ports
@@ -466,7 +456,6 @@ class Workload:
                 join_tasks([task], STOP_TIMEOUT)
 
     def attempts(self, *accesses: AccessPath) -> list[Attempt]:
-        """Return the attempts so far of the clients on these access paths."""
         return [
             each for client in self.clients if client.access in accesses for each in list(client.attempts)
         ]

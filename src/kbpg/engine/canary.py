@@ -79,7 +79,6 @@ class Route:
         return f"{self.proxy.name}:{self.login.port}"
 
     def try_test_write(self) -> bool:
-        """Send one write, and return whether it was committed."""
         begun = time.monotonic()
         try:
             with sql.connect(self.proxy, self.login, pooled=self.pooled, seconds=WRITE_TIMEOUT) as connection:
@@ -308,8 +307,6 @@ _READ_FILES_SCRIPT = (
 
 @dataclass(frozen=True)
 class SavedFile:
-    """A file as it was before a change."""
-
     content: bytes
     owner: str
     mode: int
@@ -335,8 +332,6 @@ class RecordedChange:
 
 @dataclass(frozen=True)
 class RollbackResult:
-    """The changes that were rolled back, and a message for each one that was not."""
-
     undone: Sequence[RecordedChange]
     problems: Sequence[str]
 

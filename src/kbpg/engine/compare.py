@@ -31,7 +31,6 @@ class Comparison:
 
     @property
     def is_unknown(self) -> bool:
-        """Return whether the actual state could not be read."""
         return self.change is not None and isinstance(self.change.have, Unknown)
 
     @property
@@ -82,8 +81,6 @@ def _compare_states(placed: Placed, facts: Facts) -> Comparison:
 
 @dataclass(frozen=True)
 class ResourceOutcome:
-    """The result for one resource at one place."""
-
     step: Step
     place: str
     resource: str
@@ -137,8 +134,6 @@ class ResourceOutcome:
 
 @dataclass
 class Report:
-    """All outcomes of a run, and the seconds that each step took."""
-
     outcomes: list[ResourceOutcome] = field(default_factory=list)
     seconds: dict[str, float] = field(default_factory=dict)
 

@@ -122,7 +122,6 @@ class Context:
         return replace(login, settings=own_settings(self.inventory.versions.postgresql))
 
     def application_login(self, port: int) -> Login:
-        """Return the application's login for its database, through `port` on a proxy."""
         return self.make_login(
             self.credentials.app_user, "app_password", self.inventory.cluster.database, port
         )

@@ -153,8 +153,6 @@ class CallFact[T](Fact[T]):
 
 
 class LocalFact[T](Fact[T]):
-    """A query of the controller itself."""
-
     @abstractmethod
     def read(self) -> T:
         """Return the current value. Raises `NotKnown`."""
@@ -196,7 +194,6 @@ class FactStore:
         return answer
 
     def missing_facts(self, host: str, facts: Sequence[Fact[object]]) -> list[Fact[object]]:
-        """Return those of `facts` that have not been queried on the host."""
         known = self._answers.get(host, {})
         return [fact for fact in facts if fact.key not in known]
 
@@ -242,7 +239,6 @@ class Facts:
             raise HostError(host, unknown.reason, hint="kbpg diagnose") from None
 
     def was_queried(self, fact: Fact[object], host: str) -> bool:
-        """Return whether the fact was queried on `host`, successfully or not."""
         return not self._knowledge.missing_facts(host, [fact])
 
     def merged_with(self, newer: Facts) -> Facts:
@@ -261,7 +257,6 @@ class Facts:
         return None
 
     def is_host_disconnected(self, fact: Fact[object], host: str) -> bool:
-        """Return whether `fact` is unknown because the host is not connected."""
         return isinstance(self.get_error(fact, host), NotConnected)
 
 

@@ -125,7 +125,6 @@ def _query_single_fact(reader: Reader, fact: RestFact[object] | CallFact[object]
 
 
 def _result_or_not_known(call: Callable[[], object]) -> object:
-    """Return the result of `call`, or a `NotKnown` with the reason why it failed."""
     try:
         return call()
     except NotKnown as reason:
@@ -278,7 +277,6 @@ class FactGatherer:
         self._complete = False
 
     def required_facts(self, item: Placed) -> list[tuple[str, Fact[object]]]:
-        """Return the (host, fact) pairs that a resource needs."""
         return list(item.resource.required_facts(item.place, self.context))
 
     def gather(self, items: Iterable[Placed]) -> None:

@@ -174,8 +174,6 @@ State = Mapping[str, Value]
 
 
 class Absent(Enum):
-    """The state of a resource that does not exist."""
-
     ABSENT = "absent"
 
 
@@ -184,8 +182,6 @@ ABSENT: Final = Absent.ABSENT
 
 @dataclass(frozen=True)
 class Unknown:
-    """The state of a resource that cannot be read now, with the reason."""
-
     reason: str
 
 
@@ -243,8 +239,6 @@ STOPS_PRIMARY: Final = Interruption(primary=True)
 
 
 class Status(StrEnum):
-    """The result of comparing or fixing a resource."""
-
     OK = "ok"
     CHANGED = "changed"
     DIFFERS = "differs"
@@ -255,8 +249,6 @@ class Status(StrEnum):
 
 @dataclass(frozen=True)
 class Change:
-    """The actual and the desired state, whose difference a fix must remove."""
-
     have: Have
     want: Want
 
@@ -336,7 +328,6 @@ class Resource(ABC):
         """Remove the difference. The only place with side effects. Raises `KbpgError`."""
 
     def impact(self, change: Change, facts: Facts) -> Impact:
-        """Return how the fix will affect clients."""
         return Impact.NONE
 
     def interruption(self, change: Change, facts: Facts) -> Interruption:
@@ -344,7 +335,6 @@ class Resource(ABC):
         return Interruption(primary=self.impact(change, facts) is Impact.SWITCHOVER)
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
-        """Return the difference as lines to display."""
         return change.diff_lines()
 
     def failure_hint(self, facts: Facts) -> str | None:
@@ -415,8 +405,6 @@ class PlanNotes(Requirement):
 
 @dataclass(frozen=True)
 class Placed:
-    """A resource and its place: a host name, `CLUSTER` or `CONTROLLER`."""
-
     place: str
     resource: Resource
 

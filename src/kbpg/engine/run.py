@@ -56,8 +56,6 @@ WRITE_RECOVERY_TIMEOUT = 30.0
 
 @dataclass(frozen=True)
 class WriteOutageGuard:
-    """The canary that detects a write outage, and the changes that can be rolled back if it does."""
-
     canary: WriteCanary
     changes: RollbackLog
 

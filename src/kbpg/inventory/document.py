@@ -109,7 +109,6 @@ class Node:
         return InventoryProblem(node.line, loc, text, node.file)
 
     def walk(self, loc: Loc = ()) -> Iterator[tuple[Loc, Node]]:
-        """Yield this node and all below it."""
         yield loc, self
         for key, child in self.children.items():
             yield from child.walk((*loc, key))
@@ -357,7 +356,6 @@ def validate_printable(value: str) -> str:
 
 
 def validate_identifier(value: str) -> str:
-    """Validate a role or database name."""
     if len(value.encode()) > 63:
         length = len(value.encode())
         raise ValueError(

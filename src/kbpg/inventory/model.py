@@ -476,7 +476,6 @@ class Inventory(Section):
 
     @property
     def credentials_path(self) -> Path:
-        """The absolute path of the credentials file."""
         return self.resolve_path(self.credentials)
 
     @property
@@ -660,7 +659,6 @@ class Inventory(Section):
         return database.owner or self.cluster.app_user
 
     def locale_of(self, database: OwnDatabase) -> str:
-        """Return the locale with which a database is created."""
         return database.locale or self.postgresql.locale
 
     @property

@@ -36,7 +36,6 @@ class PoolerProcess:
         return f"127.0.64.{self.number}" if self.count > 1 else None
 
     def socket_path(self, port: int) -> str:
-        """Return the path of its Unix socket in the container."""
         directory = f"/run/pgbouncer/{self.name}" if self.count > 1 else "/run/pgbouncer"
         return f"{directory}/.s.PGSQL.{port}"
 

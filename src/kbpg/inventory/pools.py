@@ -22,7 +22,6 @@ class PoolSizes:
 
 
 def pool_sizes(inventory: Inventory) -> dict[str, PoolSizes]:
-    """Return the pool sizes by database."""
     share = _equal_share(inventory)
     return {
         database.name: PoolSizes(database.pool_size, database.pool_size) if database.pool_size else share

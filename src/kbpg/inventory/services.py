@@ -154,7 +154,6 @@ class Build(Section):
 
     @property
     def pinned_packages(self) -> dict[str, str]:
-        """The pinned versions, by package."""
         return dict(package.split("=", 1) for package in self.packages if "=" in package)
 
     @property

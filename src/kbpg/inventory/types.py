@@ -211,7 +211,6 @@ def none_to_empty_tuple(value: Any) -> Any:
 
 
 def matching(pattern: str, expected: str) -> AfterValidator:
-    """Return a validator for text that must match `pattern`, which `expected` describes."""
 
     def validate(value: str) -> str:
         if not re.fullmatch(pattern, value):

@@ -53,7 +53,6 @@ def apply_steps(run: ApplyRun) -> Report:
 def connect_and_apply(
     options: Options, console: Console, request: ApplyRequest, needs: Needs, *, doing: str
 ) -> Applied:
-    """Connect to the hosts, lock them, and call `apply_steps`."""
     started = time.monotonic()
     if options.limit:
         request = replace(request, partial_name="--host")
@@ -83,7 +82,6 @@ def _read_production_gaps(session: Session) -> list[ProductionGap]:
 
 
 def apply_and_print(options: Options, request: ApplyRequest, needs: Needs, *, doing: str) -> Applied:
-    """Call `connect_and_apply`, and print its result as that of the command."""
     with Console.from_options(options) as console:
         applied = connect_and_apply(options, console, request, needs, doing=doing)
         applied.print(console, as_json=options.json)

@@ -25,8 +25,6 @@ from kbpg.health.production import ProductionGap
 
 @dataclass(frozen=True)
 class ApplyRequest:
-    """What a command asks to be applied."""
-
     steps: Sequence[Step]
     skipped_steps: Sequence[Step] = ()
     """Earlier steps that are not run, but whose requirements must be met."""
@@ -46,8 +44,6 @@ class ApplyRequest:
 
 @dataclass
 class ApplyRun:
-    """The state that the phases share."""
-
     options: Options
     console: Console
     session: Session

@@ -64,8 +64,6 @@ def with_migration_phases(session: Session, apply_phases: Sequence[RunPhase]) ->
 
 
 class _StoreChange:
-    """The phases that a migration adds to a run."""
-
     def __init__(self, context: Context, record: ConsensusRecord) -> None:
         self._context = context
         self._record = record

@@ -34,8 +34,6 @@ NEEDS_BY_STEP = {
 
 
 class _CommandWithStepList(typer.core.TyperCommand):
-    """A command whose help ends with the list of steps."""
-
     def format_epilog(self, ctx: Any, formatter: Any) -> None:
         steps = catalogue.all_steps(ctx.obj.capabilities)
         with formatter.section("Steps"):

@@ -40,8 +40,6 @@ PLAN_NEEDS = Needs(
 
 @dataclass(frozen=True)
 class Planned:
-    """What a run at one site would change."""
-
     report: Report
     context: Context
     warnings: Sequence[str] = ()
@@ -82,7 +80,6 @@ class _PlanPreparation(StepPreparation):
 
 
 def show_plan(options: Options, steps: Sequence[Step], *, removes_hosts: bool = True) -> int:
-    """Show what `apply_steps` would change, and return the exit code."""
     with Console.from_options(options) as console:
         planned = plan_site(options, console, steps, removes_hosts=removes_hosts)
         console.report(planned.to_json(), planned.to_lines(options))

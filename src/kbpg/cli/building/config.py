@@ -369,7 +369,6 @@ class _SettingsUpdate:
 
 
 def ineffective_setting_warnings(inventory: Inventory, requested: Sequence[SettingChange]) -> list[str]:
-    """Return a warning for each changed setting that has no effect in this cluster's configuration."""
     lag = "maximum_lag_on_failover"
     given = any(each.name == lag and each.value is not None for each in requested)
     if not given or max_lag_on_failover(inventory) is not None:

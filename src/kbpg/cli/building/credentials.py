@@ -238,7 +238,6 @@ def _print_file_warnings(found: ParsedCredentialsFile) -> None:
 
 
 def _read_credentials_from_hosts(console: Console, options: Options, context: Context) -> RecoveredSecrets:
-    """Collect the credentials from the reachable hosts, and report the unreachable ones."""
     console.show_spinner("reading the hosts")
     with open_session(
         options, "credentials recover", READ_LOST_FILES, UserInteraction(console.prompter)

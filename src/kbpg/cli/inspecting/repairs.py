@@ -45,8 +45,6 @@ _VERDICT_LABELS = {RepairVerdict.FIXED: "fixed", RepairVerdict.DECLINED: "skippe
 
 
 class ConsoleRepairPrompter:
-    """Shows each repair on the console and asks for confirmation, unless --yes was given."""
-
     def __init__(self, console: Console, options: Options, *, terminal: bool) -> None:
         self._console = console
         self._options = options

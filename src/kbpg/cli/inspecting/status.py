@@ -53,8 +53,6 @@ _OPTIONAL_VALUE_DEFAULTS = {"--watch": WATCH_SECONDS, "--serve": DEFAULT_SERVE_P
 
 
 class _CommandWithOptionalValues(typer.core.TyperCommand):
-    """A command whose `--watch` and `--serve` options have optional values."""
-
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Insert the default value if the option is last or is followed by another option."""
         following = [*args[1:], "-"]

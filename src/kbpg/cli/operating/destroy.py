@@ -101,7 +101,6 @@ class Target:
 
     @property
     def confirmations(self) -> tuple[str, ...]:
-        """The names that confirm deleting the data."""
         if self.site and not self.site.is_dispensable:
             return (self.full_name,)
         return (self.full_name, self.inventory.cluster.name)

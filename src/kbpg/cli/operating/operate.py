@@ -201,7 +201,6 @@ def describe_certain_loss(outage: Outage, candidate: Node) -> list[str]:
 
 
 def format_data_loss(outage: Outage, permit: Permit) -> list[Line]:
-    """Return the certain and the possible data loss of a promotion."""
     candidate = outage.node(permit.node)
     ahead = [node.name for node in outage.nodes_ahead_of(candidate)]
     lines = [Line(f"data loss: {text}", Style.BAD) for text in describe_certain_loss(outage, candidate)]

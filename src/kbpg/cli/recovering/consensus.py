@@ -124,7 +124,6 @@ CONFIRMATION_WORD = "rebuild"
 
 
 def rebuild_store(options: Options, without: tuple[str, ...]) -> None:
-    """Show the current state and the plan, ask for confirmation, and rebuild."""
     inventory = load(options.inventory_path)
     for name in without:
         inventory.require_db_host(inventory.host(name).name)

@@ -394,7 +394,6 @@ def format_versions(hosts: dict[str, str | None]) -> str:
 
 
 def cell(text: object) -> str:
-    """Escape text for a Markdown table cell."""
     flat = " ".join(str(text).splitlines())
     for sign, shown in (("\\", "\\\\"), ("|", "\\|"), ("<", "&lt;"), ("`", "\\`"), ("](", "]\\(")):
         flat = flat.replace(sign, shown)

@@ -52,7 +52,6 @@ class DrillRuns:
 
     @property
     def longest_waits(self) -> dict[str, MedianAndWorst]:
-        """Return the longest client waits by connection path."""
         return {
             path: _median_and_worst(run["figures"][path]["rto"] for run in self.runs)
             for path in CONNECTION_PATHS
@@ -93,7 +92,6 @@ class DrillRuns:
 
 
 def group_runs_by_drill(document: Document) -> tuple[DrillRuns, ...]:
-    """Group the runs by drill, in order of first run."""
     found: dict[str, list[Document]] = {}
     for drill in document["drills"]:
         found.setdefault(drill["name"], []).append(drill)

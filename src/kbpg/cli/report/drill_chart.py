@@ -47,7 +47,6 @@ class Label:
 
     @property
     def x_extent(self) -> tuple[float, float]:
-        """Return where the text begins and ends."""
         width = len(self.mark.text) * LABEL_CHAR_WIDTH + LABEL_GAP
         return (self.mark.x, self.mark.x + width) if self.side > 0 else (self.mark.x - width, self.mark.x)
 
@@ -187,8 +186,6 @@ LATENCY_AXIS_MIN_MS = 1.0
 
 @dataclass(frozen=True)
 class Shape:
-    """SVG path data and its CSS class."""
-
     path: str
     kind: str
 
@@ -322,7 +319,6 @@ def _median_line_svg_path(axis: TimeAxis, found: Sequence[TimeBin], y: Callable[
 
 
 def describe_write_latency(found: Sequence[TimeBin]) -> list[tuple[str, str]]:
-    """Return labels for the typical and the worst write latency."""
     medians = [each.median for each in found if each.median is not None]
     slowest = max((each.worst for each in found if each.worst is not None), default=None)
     labels = [] if not medians else [(f"median {seconds(median(medians) / 1000)}", "quiet")]
@@ -600,7 +596,6 @@ def _build_panels(
 def _draw_connection_panel(
     panel: Panel, drill: dict[str, Any], frame: ChartLayout, name: str, fine: tuple[TimeBin, ...], most: int
 ) -> None:
-    """Draw a connection path's throughput and failures, and on the main panel the outage."""
     figures = drill["figures"][name]
     broke = figures["errors"]
     main = name == "pooled"

@@ -49,7 +49,6 @@ class _Handler(BaseHTTPRequestHandler):
         super().__init__(*args)
 
     def do_GET(self) -> None:
-        """Respond with the page, or with an error in plain text."""
         names = [value.rpartition(":")[0] or value for value in self.headers.get_all("Host", ())]
         if len(names) != 1 or names[0].lower() not in ALLOWED_HOST_NAMES:
             self._respond(HTTPStatus.MISDIRECTED_REQUEST, f"invalid Host header: use {LOOPBACK}\n")

@@ -24,7 +24,6 @@ def load_script(name: str) -> str:
 
 
 def page_scripts(section_names: Sequence[str]) -> list[str]:
-    """Return all JavaScript that a page with these sections may contain."""
     return [load_script(name) for name in ("stale_banner", "reload", *section_names)]
 
 

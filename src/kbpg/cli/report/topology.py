@@ -43,8 +43,6 @@ class HostCard:
 
 @dataclass(frozen=True)
 class ConnectionLine:
-    """A connection: its SVG path data and CSS class."""
-
     path: str
     kind: str
 
@@ -241,7 +239,6 @@ def _curve_svg_path(x1: float, y1: float, x2: float, y2: float) -> str:
 
 
 def _replication_arc(leader: HostCard, replica: HostCard, y: float) -> ConnectionLine:
-    """Return the replication line from the primary to a replica, as an arc below the cards."""
     steps = abs(replica.x - leader.x) / (CARD_WIDTH + CARD_GAP)
     depth = min(REPLICATION_ARC_HEIGHT + 6, 26 + 15 * steps)
     toward = 1 if replica.x > leader.x else -1

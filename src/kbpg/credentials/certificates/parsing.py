@@ -32,8 +32,6 @@ class UnusablePemError(Exception):
 
 @dataclass(frozen=True)
 class CertificateRequirements:
-    """The names and extended key usages that a certificate must have."""
-
     names: SubjectAltNames
     usages: tuple[x509.ObjectIdentifier, ...]
 

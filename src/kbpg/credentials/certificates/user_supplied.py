@@ -115,8 +115,6 @@ def _ordered_chain_pem(text: bytes, chain: list[x509.Certificate], ordered: list
 
 
 class _UserCertificateReader:
-    """Reads the user's certificates from one directory and collects errors."""
-
     def __init__(self, directory: Path, now: datetime | None, *, lenient: bool) -> None:
         self._directory = directory
         self._now = now
@@ -205,7 +203,6 @@ class _UserCertificateReader:
     def _chain_rfc5280_violations(
         self, file: str, leaf: LeafCertificate, trusted: list[x509.Certificate]
     ) -> list[str]:
-        """Return the RFC 5280 violations in a certificate, its intermediates and the trusted CAs."""
         found = []
         for place, certificates in (
             (certificate_file_name(CA), trusted),

@@ -52,7 +52,6 @@ class Faults:
 
     @property
     def undo_steps(self) -> list[UndoStep]:
-        """Return one step for each active fault."""
         return [*(UndoStep(UndoKind.POWER_ON, name) for name in self._power_guards), *self._outage]
 
     def write_undo_state_file(self) -> None:
@@ -100,7 +99,6 @@ class Faults:
         self._inject(faults)
 
     def end(self, step: UndoStep) -> None:
-        """End the fault that has this undo step."""
         if step.kind == UndoKind.POWER_ON:
             self.power_on()
             return

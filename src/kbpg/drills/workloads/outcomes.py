@@ -26,7 +26,6 @@ class Outcome(StrEnum):
 
 
 def expect(what: str, found: object, expected: object) -> None:
-    """Raise `WorkloadError` if a result is wrong."""
     if found != expected:
         raise WorkloadError(f"{what}: expected {expected}, got {found}")
 

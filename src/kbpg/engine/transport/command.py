@@ -118,8 +118,6 @@ def wrap_with_shared_lock(argv: Sequence[str], guard: HeldLock | None) -> tuple[
 
 
 class MarkedOutput:
-    """Extracts a command's output on one stream from between the markers."""
-
     _MAX_PRESTART_BYTES = 1 << 16
     """Bytes to keep from before the first marker. They explain the failure if no marker arrives."""
 
@@ -472,8 +470,6 @@ DescribeCommand = Callable[[], str]
 
 @dataclass
 class CommandRecord:
-    """What the journal will record about a command."""
-
     status: int | str = "failed"
     session: CommandSession | None = None
 

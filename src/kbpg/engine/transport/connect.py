@@ -27,8 +27,6 @@ SLOW_LOGIN_SECONDS = 2.0
 
 @dataclasses.dataclass(frozen=True)
 class Logins:
-    """The state of the logins to all hosts."""
-
     connected: dict[str, SshHost]
     failed: dict[str, HostError]
     pending: list[str]

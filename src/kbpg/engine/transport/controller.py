@@ -34,7 +34,6 @@ class LocalHost(Writer):
     def read(
         self, questions: Iterable[ShellQuery], *, timeout: float = DEFAULT_TIMEOUT
     ) -> Mapping[str, Output]:
-        """Run all queries in one script. Raises `CommandTimeout` and `HostError`."""
         composed = host.compose_script(list(questions), secrets.token_hex(16))
         if not composed.keys:
             return {}
@@ -58,7 +57,6 @@ class LocalHost(Writer):
         timeout: float = DEFAULT_TIMEOUT,
         check: bool = True,
     ) -> Output:
-        """Run one command. Raises `CommandFailed` when `check`, `CommandTimeout`, `HostError`."""
         status, stdout, stderr = self._execute(argv, stdin, timeout, shown=argv)
         output = Output(status, _decode_output(stdout), _decode_output(stderr))
         if check and not output.ok:
@@ -66,7 +64,6 @@ class LocalHost(Writer):
         return output
 
     def stream(self, argv: Sequence[str], *, timeout: float = DEFAULT_TIMEOUT) -> Iterator[bytes]:
-        """Run one command and yield its standard output. Raises the same errors as `run`, after the output."""
         started = time.monotonic()
         process = self._start_process(argv)
         late = call_later(timeout, _kill_process_group, process)

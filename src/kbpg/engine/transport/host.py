@@ -101,8 +101,6 @@ DEFAULT_TIMEOUT = 60.0
 
 @dataclass(frozen=True)
 class Output:
-    """The result of a command: exit status and output."""
-
     status: int
     stdout: str
     stderr: str = ""
@@ -196,7 +194,6 @@ class Reader(Protocol):
         return
 
     def with_min_timeout(self, seconds: float) -> Reader:
-        """Return a reader for the same connection with this `min_timeout`."""
         return self
 
     def lower_read_priority(self) -> None:
@@ -238,8 +235,6 @@ class BackgroundProcess(Protocol):
 
 
 class Writer(Reader, Protocol):
-    """A host that can be changed."""
-
     def run(
         self,
         argv: Sequence[str],
@@ -326,8 +321,6 @@ class Script:
 
 
 class ScriptOutput:
-    """Collects a script's output as it arrives, and splits it by query."""
-
     def __init__(self, script: Script) -> None:
         self._keys = script.keys
         self._stdout = bytearray()
@@ -342,7 +335,6 @@ class ScriptOutput:
 
     @property
     def is_complete(self) -> bool:
-        """Return whether every query has finished, on both streams."""
         expected = len(self._keys)
         # The cheaper count first: this runs for every chunk of output
         return self._stderr.count(self._error_mark) == expected and self._finished_query_count() == expected

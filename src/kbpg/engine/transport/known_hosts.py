@@ -35,8 +35,6 @@ _KEY_FIELD_COUNTS = {"ssh-ed25519": 1, "ssh-rsa": 2}
 
 @dataclass(frozen=True)
 class HostCertificate:
-    """The contents and signature of an SSH host certificate."""
-
     kind: int
     principals: tuple[str, ...]
     valid: range
@@ -49,7 +47,6 @@ class HostCertificate:
 
     @classmethod
     def parse(cls, blob: bytes) -> HostCertificate:
-        """Parse a certificate in wire format."""
         message = paramiko.Message(blob)
         name = message.get_text().partition("-cert-")[0]
         for _ in range(1 + _KEY_FIELD_COUNTS.get(name, 2)):  # the nonce and the key
@@ -70,7 +67,6 @@ class HostCertificate:
         return cls(kind, tuple(principals), valid, critical, authority, signed, message.get_binary())
 
     def is_valid_for_host(self, host: str) -> bool:
-        """Return whether the certificate is for `host`, is currently valid, and has a valid signature by its CA."""
         return (
             self.kind == _HOST_CERTIFICATE_TYPE
             and (not self.principals or host in self.principals)
@@ -126,8 +122,6 @@ class HostKey:
 
 @dataclass(frozen=True)
 class KnownHostsLine:
-    """A line of a known_hosts file that matches the host."""
-
     path: Path
     line: int
     kind: str
@@ -141,7 +135,6 @@ class KnownHostsLine:
 
     @property
     def is_cert_authority(self) -> bool:
-        """Return whether this is the key of a CA that signs host certificates, rather than a host key."""
         return self.marker == "@cert-authority"
 
     @property
@@ -259,7 +252,6 @@ def _check_pinned_fingerprint(
 
 
 def _is_signed_by_known_ca(key: HostKey, host: str, name: str, known: Sequence[KnownHostsLine]) -> bool:
-    """Return whether a CA in known_hosts has signed the key for the host `name`."""
     if not key.certificate:
         return False
 

@@ -41,8 +41,6 @@ class Response:
 
 
 class _TunnelledConnection(http.client.HTTPConnection):
-    """An HTTP connection over a stream opened by the host."""
-
     def __init__(
         self,
         reader: Reader,

@@ -49,8 +49,6 @@ class Recorder(Protocol):
 
 
 class NullRecorder:
-    """A recorder that records nothing and masks nothing."""
-
     def record(self, host: str, command: Sequence[str], **details: object) -> None:
         pass
 

@@ -84,12 +84,10 @@ class SshHost(Writer):
         self.close()
 
     def close(self) -> None:
-        """End the connection; commands that still run lose their input and output."""
         self._link.close()
 
     @property
     def alive(self) -> bool:
-        """Return whether the connection is up, as far as the controller knows."""
         return self._link.alive
 
     def read(

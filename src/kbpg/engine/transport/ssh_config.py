@@ -59,7 +59,6 @@ class ConfigFiles:
 
 
 def quote_word(text: str) -> str:
-    """Quote `text` as a single word of a configuration line."""
     if text and not re.search(r"""[\s"'\\#=]""", text):
         return text
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
@@ -76,7 +75,6 @@ def format_config_lines(ssh_options: SshOptions) -> Iterator[str]:
 
 
 def with_local_tokens(values: Mapping[str, str]) -> dict[str, str]:
-    """Return `values` plus the %-tokens for the local machine and user."""
     name = socket.gethostname()
     local = {
         "u": current_username(),
