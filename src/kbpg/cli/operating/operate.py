@@ -468,15 +468,15 @@ def restart(
     """
 
     options: Options = ctx.obj
-    without = without or []
+    skipped = tuple(without or ())
     inventory = load(options.inventory_path)
     chosen = _select_db_hosts(inventory, split_host_names(host))
-    _require_known_proxies(inventory, without)
+    _require_known_proxies(inventory, skipped)
     with open_command(options, "restart", SWITCHOVER_NEEDS) as (console, session, runtime):
-        _require_proxies_reachable(session, without)
+        _require_proxies_reachable(session, skipped)
         started = time.monotonic()
         confirm = partial(confirm_switchover, options, console)
-        done = restart_nodes(runtime, chosen, pending=pending, without=without, before_switchover=confirm)
+        done = restart_nodes(runtime, chosen, pending=pending, without=skipped, before_switchover=confirm)
         seconds = time.monotonic() - started
         document = {"restarted": done.hosts, "seconds": round(seconds, 3), "problems": done.problems}
         console.report(document, _format_restart_result(done, seconds))
