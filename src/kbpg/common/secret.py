@@ -92,6 +92,7 @@ _NUMBER_OR_WORD = re.compile(r"[+-]?[0-9.]+ ?[A-Za-z]*|[A-Za-z_]+")
 
 
 def may_be_secret(name: str) -> bool:
+    """Return whether the name of a setting suggests that its value may be a secret."""
     return bool(_SENSITIVE_SETTING_NAME.search(name)) or _EXTENSION_SETTING_MARKER in name
 
 

@@ -35,14 +35,17 @@ def segment_name(timeline: int, number: int, size: int) -> str:
 
 
 def segment_number(name: str, size: int) -> int:
+    """Return the number of the segment with this file name."""
     return int(name[8:16], 16) * ((1 << 32) // size) + int(name[16:24], 16)
 
 
 def timeline_of(name: str) -> int:
+    """Return the timeline in the name of a segment or history file."""
     return int(name[:8], 16)
 
 
 def history_name(timeline: int) -> str:
+    """Return the name of a timeline's history file."""
     return f"{timeline:08X}.history"
 
 
@@ -64,6 +67,7 @@ class History:
 
     @classmethod
     def parse(cls, timeline: int, text: str) -> History:
+        """Read a history file."""
         rows = (line.split(None, 2) for line in text.splitlines() if line.strip()[:1].isdigit())
         return cls(timeline, tuple(Fork(int(row[0]), parse_lsn(row[1]), "".join(row[2:])) for row in rows))
 

@@ -12,6 +12,7 @@ from tests.fakes.two_sites import write_inventories
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.capabilities.sites.operation_hooks import identify
 from kbpg.capabilities.sites.state import SiteReport
+from kbpg.cli.console import Console
 from kbpg.cli.operating import destroy as command
 from kbpg.common.errors import Refused
 from kbpg.engine.options import Options
@@ -38,7 +39,11 @@ def destroy(tmp_path, monkeypatch):
         wanted = RemovalOptions(with_data=True, force=True)
         with suppress(Refused):
             command._confirm_and_destroy(
-                SimpleNamespace(), MagicMock(), Options(yes=True, capabilities=CAPABILITIES), wanted, confirm
+                SimpleNamespace(),
+                Console(mask=str),
+                Options(yes=True, capabilities=CAPABILITIES),
+                wanted,
+                confirm,
             )
         return command.uninstall.destroy.called
 
