@@ -3,7 +3,6 @@
 import functools
 import importlib
 import os
-from collections.abc import Iterator
 from pathlib import Path
 
 import hypothesis
@@ -58,13 +57,13 @@ def pytest_sessionstart() -> None:
     kbpg_version()
 
 
-@pytest.fixture(autouse=True)
-def hidden_ssh_client(request: pytest.FixtureRequest) -> Iterator[None]:
-    """A test that may not start a process runs as on a machine without `ssh -G`."""
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item):
+    """A test that may not start a process runs as on a machine without `ssh -G`, and so do its fixtures."""
     with pytest.MonkeyPatch.context() as patches:
-        if not any(map(request.node.get_closest_marker, ALLOWING_MARKERS)):
+        if not any(map(item.get_closest_marker, ALLOWING_MARKERS)):
             patches.setattr(ssh_config, "find_ssh_executable", lambda: None)
-        yield
+        return (yield)
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -32,8 +32,6 @@ rest = (config.get("restapi") or {}).get("authentication") or config.get("restap
 roles = (config.get("postgresql") or {}).get("authentication") or {}
 store = config.get("raft") or config.get("etcd3") or {}
 in_use = {
-    "scope": config.get("scope"),
-    "name": config.get("name"),
     "raft": store.get("password"),
     "unused_raft": store.get("kbpg_raft_password"),
     "rest": [rest.get("username"), rest.get("password")],
