@@ -288,7 +288,8 @@ class Versions(Section):
     )
     python: PythonRelease = Field(
         "3.12",
-        description=f"Python version in the Patroni image, 3.11 to 3.15, in quotes; kbpg init writes {NEW_CLUSTER_PYTHON}",
+        description="Python version in the Patroni image, 3.11 to 3.15, in quotes; "
+        f"kbpg init writes {NEW_CLUSTER_PYTHON}",
     )
 
     @property
