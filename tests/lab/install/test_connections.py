@@ -55,15 +55,6 @@ def test_patroni_accepts_changes_only_with_a_certificate_from_the_cluster(cluste
     assert status("--cert /tmp/other.crt --key /tmp/other.key") == "000"  # the handshake fails
 
 
-def test_reconnect_releases_a_leftover_lock_and_waits_for_no_transaction(cluster):
-    cluster.one(PROXY, 6432, "select pg_advisory_lock(4711)", admin=True)
-    assert "session-left-over" in cluster.findings()
-    with cluster.connect(PROXY, 6432) as client, client.transaction():
-        run(cluster, "reconnect")
-        held = "select count(*) from pg_locks where locktype = 'advisory' and objid = 4711"
-        cluster.until(lambda: ask(client, held) == 0, 10, "the lock is released")
-
-
 def test_reconnect_causes_no_errors_while_the_pool_refills_after_another(cluster):
     """apply-all does this when it reloads both HAProxies. Two commands could not follow each other as closely."""
     options = Options(chosen=cluster.inventory, capabilities=CAPABILITIES)

@@ -49,6 +49,7 @@ def test_firewall_admits_only_listed_clients_even_after_a_reboot_or_manual_chang
     assert cluster.changed(run(cluster, "plan", "--json", code=3)) == {
         (DB[1], "firewall"),
         (DB[2], "firewall"),
+        ("cluster", "inventory:lockouts"),
     }
 
     with socket.create_connection((cluster.addresses[DB[0]], 22)) as connection:

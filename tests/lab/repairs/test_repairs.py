@@ -24,6 +24,16 @@ def alter_system(cluster, host, change):
     cluster.until(lambda: cluster.rest(host).get("pending_restart"), 60, "a pending restart")
 
 
+@pytest.fixture
+def idle_isolation(cluster):
+    cluster.set("pgbouncer", isolation="idle")
+    cluster.apply()
+    yield
+    cluster.set("pgbouncer", isolation="strict")
+    cluster.apply()
+
+
+@pytest.mark.usefixtures("idle_isolation")
 def test_patroni_is_resumed_and_a_leftover_lock_is_released(cluster):
     """In the application's pool, kbpg's own queries would reuse the connection, which releases the lock."""
     cluster.json("pause")

@@ -104,6 +104,18 @@ def test_diagnose_points_to_the_roles_settings(cluster):
     cluster.until(is_fixed, 90, "the path from the role's settings, and no finding")
 
 
+def test_reconnect_releases_a_lock_that_idle_isolation_has_left_and_waits_for_no_transaction(cluster):
+    proxy = cluster.proxies[0]
+    cluster.set("pgbouncer", isolation="idle")
+    cluster.apply()
+    cluster.one(proxy, POOLED, "select pg_advisory_lock(4711)", admin=True)
+    assert "session-left-over" in cluster.findings()
+    with cluster.connect(proxy, POOLED) as client, client.transaction():
+        cluster.json("reconnect")
+        held = "select count(*) from pg_locks where locktype = 'advisory' and objid = 4711"
+        cluster.until(lambda: client.execute(held).fetchone() == (0,), 10, "the lock is released")
+
+
 def use_search_path(cluster, **options):
     with cluster.connect(cluster.proxies[0], POOLED, **options) as connection:
         return {connection.execute("show search_path").fetchone()[0].strip() for _ in range(60)}
