@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from kbpg.common.secret import MASK, should_mask_setting_value
 from kbpg.inventory import build_args
 from kbpg.inventory.document import Loc, Node, decode_inventory, parse_yaml
-from kbpg.inventory.edit import remove_key
+lazy from kbpg.inventory.edit import remove_key
 
 REDACTED = "kbpg-redacted-"
 """The prefix of the placeholder for a value that may be a secret."""
