@@ -1,16 +1,16 @@
-"""Clusters of the last two releases are taken over while clients write, and their backups restore."""
+"""Clusters of the last three releases are taken over while clients write, and their backups restore."""
 
 import pytest
 from tests.lab.backups import BackupCluster
 from tests.lab.load import writing
-from tests.lab.releases import FORMAT_6, FORMAT_7, use_base_image_with_ca_bundle
+from tests.lab.releases import FORMAT_6, FORMAT_7, FORMAT_8, use_base_image_with_ca_bundle
 from tests.lab.taking_over import assert_only_pgbouncers_restart_was_noticed, install_and_await_backup
 
 pytestmark = pytest.mark.postgresql_16
 
 
 @pytest.mark.layout("monitored")
-@pytest.mark.parametrize("release", [FORMAT_6, FORMAT_7])
+@pytest.mark.parametrize("release", [FORMAT_6, FORMAT_7, FORMAT_8])
 def test_no_row_is_lost_and_the_old_backup_restores(bare, tmp_path, release):
     cluster = BackupCluster(bare)
     if release == FORMAT_6:
