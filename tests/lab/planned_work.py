@@ -10,7 +10,7 @@ from tests.lab.harness import DB, PROXIES
 from tests.lab.package_repository import package_repository
 from tests.lab.windows import open_window
 
-from kbpg.drills.lab.images import choose_pgvector, ensure_base_images
+from kbpg.drills.lab.images import ensure_base_images
 
 SPARE_VOLUME = "/var/lib/docker"
 CUT_COMMAND = r"kbpg [^\n;]*--cut-transactions"
@@ -102,7 +102,7 @@ def other_store(lab, stack):
 
 
 def new_version(lab, stack):
-    ensure_base_images(print, 18, choose_pgvector(print))
+    ensure_base_images(print, 18, lab.pgvector)
     return "--to 18"
 
 

@@ -19,7 +19,7 @@ UPGRADE = ("upgrade", "--to", "18")
 
 @pytest.fixture(scope="module", autouse=True)
 def base_images():
-    ensure_base_images(print, 18, choose_pgvector(print))
+    ensure_base_images(print, 18, choose_pgvector(print, 16))
 
 
 @pytest.fixture
