@@ -56,6 +56,8 @@ def test_the_map_names_only_existing_shards(shards):
                 "health",
                 "operations",
                 "install",
+                "install-access",
+                "takeover-previous",
                 "standbys",
                 "takeover",
                 "takeover-recent",
