@@ -72,7 +72,8 @@ def await_no_findings(cluster):
 def run_as_printed(finding, confirmations=1):
     """It runs on a terminal, where the operator confirms it."""
     environment = {**ENVIRONMENT, "TERM": "dumb", "PATH": f"{Path(KBPG[0]).parent}:{ENVIRONMENT['PATH']}"}
-    argv = ["script", "-qec", finding["remedy"], "/dev/null"]
+    # On a terminal without a size, psql sends even one row to its pager
+    argv = ["script", "-qec", f"stty rows 24 columns 80; {finding['remedy']}", "/dev/null"]
     done = subprocess.run(
         argv,
         env=environment,
