@@ -23,6 +23,7 @@ class Person:
     def __init__(self, lab: Lab, *args: str) -> None:
         self.shown = b""
         self.terminal, device = pty.openpty()
+        termios.tcsetwinsize(device, (24, 80))
         streams = [(os.POSIX_SPAWN_DUP2, device, stream) for stream in range(3)]
         environment = os.environ | {"TERM": "xterm", "COLUMNS": "80", "LINES": "24"}
         argv = ["setsid", "--ctty", *KBPG, "-i", str(lab.inventory), *args]
