@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+lazy from psycopg.errors import UndefinedTable
 lazy from psycopg.sql import SQL
 
 from kbpg.common.errors import HostError, Refused
@@ -110,7 +111,7 @@ def count_live_evictions(runtime: Runtime, node: str) -> int:
     try:
         ((count,),) = query_node(runtime, node, _EVICTIONS_SQL.format(schema=_find_schema(runtime, node)))
     except HostError as error:
-        if 'pg_stat_statements_info" does not exist' in error.reason:
+        if isinstance(error.__cause__, UndefinedTable):
             raise Refused("the pg_stat_statements extension is outdated", hint="kbpg step 05") from error
         raise
     return int(count)
