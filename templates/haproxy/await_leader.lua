@@ -45,8 +45,8 @@ local function waits(txn, ends)
     return not ready and not nodes.is_isolated() and core.now().sec < ends, ready
 end
 
-core.register_action("await_leader", { "tcp-req" }, function(txn, patience)
-    local ends = core.now().sec + tonumber(patience)
+core.register_action("await_leader", { "tcp-req" }, function(txn, timeout)
+    local ends = core.now().sec + tonumber(timeout)
     local waiting, ready = waits(txn, ends)
     while waiting do
         core.msleep(PAUSE)
@@ -67,7 +67,7 @@ local Login = { id = "login" }
 Login.__index = Login
 
 function Login:new()
-    return setmetatable({ ends = core.now().sec + self.patience }, Login)
+    return setmetatable({ ends = core.now().sec + self.timeout }, Login)
 end
 
 function Login:start_analyze(txn, channel)
@@ -88,6 +88,6 @@ function Login:end_analyze(txn, channel)
 end
 
 core.register_filter("login", Login, function(self, arguments)
-    self.patience = tonumber(arguments[1])
+    self.timeout = tonumber(arguments[1])
     return self
 end)

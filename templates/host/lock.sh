@@ -2,7 +2,7 @@
 # Takes kbpg's lock and holds it until standard input is closed. That input is appended to the holder file.
 # The holder file is written before the wait, so that others get a pid to kill. If the wait times out, the previous
 # holder is restored. The waiting `flock` closes the first file: otherwise it would keep the lock of a killed shell.
-directory=$1 who=$2 since=$3 doing=$4 patience=$5 priority=$6
+directory=$1 who=$2 since=$3 doing=$4 wait_timeout=$5 priority=$6
 holder=$directory/kbpg.holder
 umask 077
 exec 8>>"$directory/kbpg.lock" 9>>"$directory/kbpg.commands.lock" 7>>"$directory/kbpg.yielding.lock" || exit 1
@@ -19,8 +19,8 @@ take_over() {
 }
 
 await_commands() {
-  flock --timeout "$patience" 9 8>&- || return
-  [ "$priority" = urgent ] || flock --timeout "$patience" 7 8>&- 9>&-
+  flock --timeout "$wait_timeout" 9 8>&- || return
+  [ "$priority" = urgent ] || flock --timeout "$wait_timeout" 7 8>&- 9>&-
 }
 
 state=ok

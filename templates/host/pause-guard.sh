@@ -11,12 +11,12 @@
 # $11 is the text of resume-pgbouncer.sh. The remaining arguments are kbpg's console connections, which that closes.
 trap '' HUP PIPE
 umask 077
-note=$1 bound=$2 silence=$3 pooler=$4 proxy=$5 leaving=$6 persistence=$8 patience=$9 hold=${10}
+note=$1 bound=$2 silence=$3 pooler=$4 proxy=$5 leaving=$6 persistence=$8 docker_timeout=$9 hold=${10}
 doing=$7 resume_script=${11}
 shift 11
 began=$(date +%s)
 in_time() { [ $(($(date +%s) - began)) -lt "$bound" ]; }
-asked() { timeout -k 1 "$patience" docker "$@" 2>/dev/null; }
+asked() { timeout -k 1 "$docker_timeout" docker "$@" 2>/dev/null; }
 tell() { printf '%s %s\n' "$(date -u +%Y-%m-%dT%H:%M:%SZ)" "$1" >>"$note"; }
 confirm() { echo kbpg-guard:confirmed; }
 haproxy() { asked exec "$proxy" sh -c "echo '$1' | socat -t 2 - /run/haproxy/admin.sock"; }

@@ -82,7 +82,7 @@ class Shell:
         silence: str = "600",
         leaving: str = "db-2",
         persistence: str = "60",
-        patience: str = "600",
+        docker_timeout: str = "600",
         **more: str,
     ) -> None:
         words = (
@@ -94,7 +94,7 @@ class Shell:
             leaving,
             "switchover from a to b",
             persistence,
-            patience,
+            docker_timeout,
             str(hold),
             "SCRIPT",
             *CONNECTIONS,
@@ -227,7 +227,7 @@ def test_resume_that_keeps_failing_is_reported_and_keeps_the_state_file(shell: S
 @pytest.mark.external
 def test_hanging_docker_command_is_retried(shell: Shell) -> None:
     shell.hangs.touch()
-    shell.start(patience="0.3")
+    shell.start(docker_timeout="0.3")
     shell.hang_up()
     until(lambda: shell.tries >= 2)
     shell.hangs.unlink()
@@ -410,9 +410,9 @@ def test_guard_retries_for_at_least_a_minute() -> None:
     assert pooler_pause.RESUME_RETRY_SECONDS >= 60
 
 
-@pytest.mark.parametrize(("patience", "wanted"), [(60, 20), (0, 20), (12, 8), (1, 2)])
-def test_pause_limit_is_below_query_wait_timeout(patience: int, wanted: int) -> None:
-    assert pause_time_limit(context(f"pgbouncer: {{query_wait_timeout: {patience}}}\n")) == wanted
+@pytest.mark.parametrize(("wait_timeout", "wanted"), [(60, 20), (0, 20), (12, 8), (1, 2)])
+def test_pause_limit_is_below_query_wait_timeout(wait_timeout: int, wanted: int) -> None:
+    assert pause_time_limit(context(f"pgbouncer: {{query_wait_timeout: {wait_timeout}}}\n")) == wanted
 
 
 def test_state_file_path_and_parsing() -> None:

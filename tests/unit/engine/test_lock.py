@@ -124,8 +124,8 @@ def test_unidentified_holder_is_reported_as_another_user() -> None:
 
 
 @pytest.mark.external
-@pytest.mark.parametrize(("patience", "told"), [(0, "running"), (HANG_TIMEOUT, "ok")])
-def test_the_last_command_of_a_killed_kbpg_is_waited_for(patience: int, told: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("wait_timeout", "told"), [(0, "running"), (HANG_TIMEOUT, "ok")])
+def test_the_last_command_of_a_killed_kbpg_is_waited_for(wait_timeout: int, told: str, tmp_path: Path) -> None:
     """Uses the real lock script, with a command that holds its file as kbpg's commands do."""
     script = lock._LOCK_SCRIPT.replace("exec cat >/dev/null", "")
     argv = ["flock", "--shared", str(tmp_path / "kbpg.commands.lock"), "sh", "-c", "echo began; read line"]
@@ -133,9 +133,9 @@ def test_the_last_command_of_a_killed_kbpg_is_waited_for(patience: int, told: st
         assert command.stdin is not None
         assert command.stdout is not None
         assert command.stdout.readline() == b"began\n"
-        if patience:
+        if wait_timeout:
             Timer(0.3, command.stdin.close).start()
-        words = [str(tmp_path), "root@h", "now", "apply-all", str(patience)]
+        words = [str(tmp_path), "root@h", "now", "apply-all", str(wait_timeout)]
         output = LocalHost().run(["sh", "-c", script, "kbpg-lock", *words])
     assert output.stdout.startswith(f"{lock._MARKER}{told}")
 
