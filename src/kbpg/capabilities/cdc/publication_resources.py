@@ -1,8 +1,6 @@
 """The inventory's publications."""
 
-from typing import TYPE_CHECKING
-
-lazy from psycopg.sql import SQL, Identifier, Literal
+lazy from psycopg.sql import SQL, Composed, Identifier, Literal
 
 from kbpg.capabilities.cdc.replica_identity import NO_IDENTITY_QUERY
 from kbpg.common.errors import HostError
@@ -13,9 +11,6 @@ from kbpg.inventory.cdc import Publication
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import sql_literal
 from kbpg.steps.resources.databases import PrimaryResource
-
-if TYPE_CHECKING:
-    from psycopg.sql import Composed
 
 Member = tuple[str, str]
 """`table` and SCHEMA.TABLE, or `schema` and its name."""
@@ -93,7 +88,7 @@ class ManagedPublication(PrimaryResource):
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Change it in one transaction, which fails if the application could no longer update a table."""
         name = Identifier(self._publication.name)
-        statements = list["Composed"]()
+        statements: list[Composed] = []
         published, desired = self._members(runtime.facts)
         if change.have is ABSENT or "all tables" in change.changed_keys():
             scope = SQL(" FOR ALL TABLES" if self._publication.all_tables else "")

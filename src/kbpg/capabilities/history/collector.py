@@ -4,12 +4,15 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache
-from typing import TYPE_CHECKING
 
 from kbpg.common.errors import HostError
 from kbpg.credentials.certificate_store import CA_FILE
+from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
+from kbpg.engine.transport.host import Output, Writer
 from kbpg.engine.transport.trust import TLS_DIRECTORY
+from kbpg.inventory.hosts import DbHost
+from kbpg.inventory.query_history import QueryHistory
 from kbpg.inventory.types import METRICS_ROLE
 from kbpg.on_host import history as agent
 from kbpg.on_host.codec import from_json
@@ -19,12 +22,6 @@ from kbpg.services.agent_client import AgentClient
 from kbpg.services.agent_zip import build_agent_zip
 from kbpg.services.docker import ContainerProbe
 from kbpg.services.layout import QUERY_HISTORY
-
-if TYPE_CHECKING:
-    from kbpg.engine.context import Context
-    from kbpg.engine.transport.host import Output, Writer
-    from kbpg.inventory.hosts import DbHost
-    from kbpg.inventory.query_history import QueryHistory
 
 PROGRAM = ("python3", f"{CONFIG_DIR}/{AGENT_FILE}")
 _MAIN = "from kbpg.on_host.history.commands import main\nraise SystemExit(main())\n"

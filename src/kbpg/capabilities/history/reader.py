@@ -3,13 +3,14 @@
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from kbpg.capabilities.history.collector import CollectorClient
 from kbpg.capabilities.history.periods import StoredPeriod, build_trees, find_gaps
 from kbpg.common.errors import HostError, Refused
 from kbpg.common.parallel import parallel_map
 from kbpg.common.units import DAY, MINUTE
+from kbpg.engine.context import Context
+from kbpg.engine.transport.host import Writer
 from kbpg.on_host.history import messages
 from kbpg.on_host.history.messages import Contents, Selection, StatementFilter
 from kbpg.on_host.history.model import (
@@ -25,10 +26,6 @@ from kbpg.on_host.history.model import (
 )
 from kbpg.on_host.protocol import Request
 from kbpg.services.agent_client import AgentClient
-
-if TYPE_CHECKING:
-    from kbpg.engine.context import Context
-    from kbpg.engine.transport.host import Writer
 
 ALL_STATEMENTS = StatementFilter()
 MAX_POINTS = 1500

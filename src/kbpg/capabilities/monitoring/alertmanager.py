@@ -2,7 +2,8 @@
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import yaml
 
@@ -10,12 +11,8 @@ from kbpg.capabilities.monitoring import heartbeat
 from kbpg.capabilities.monitoring.alerts import INHIBITIONS
 from kbpg.common.errors import UsageError, describe_os_error
 from kbpg.credentials import storage
+from kbpg.engine.context import Context
 from kbpg.inventory.document import DocumentError, Node, format_value, parse_yaml
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from kbpg.engine.context import Context
 
 CONFIGURATION = "alertmanager.yml"
 LOG_DELIVERIES = "--log.level=debug"

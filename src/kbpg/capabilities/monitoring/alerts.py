@@ -8,13 +8,11 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from string import Template
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kbpg.common.units import DAY, HOUR, MINUTE
 from kbpg.common.wal import DEFAULT_SEGMENT_SIZE
-
-if TYPE_CHECKING:
-    from kbpg.inventory.model import Inventory
+from kbpg.inventory.model import Inventory
 
 CRITICAL = "critical"
 """Clients are affected, or data is at risk."""

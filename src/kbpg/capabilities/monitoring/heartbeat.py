@@ -1,13 +1,10 @@
 """The heartbeat: an alert that fires while alerts can be delivered, and that Alertmanager sends to the user's URL."""
 
 import re
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from kbpg.common.errors import UsageError, describe_os_error
 from kbpg.credentials import storage
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 ALERT = "KbpgHeartbeat"
 RECEIVER_NAME = "kbpg-heartbeat"

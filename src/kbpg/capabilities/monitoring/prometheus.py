@@ -1,24 +1,20 @@
 """Prometheus's configuration: scrape targets, alert rules and the Alertmanager address."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kbpg.capabilities.monitoring import heartbeat
 from kbpg.capabilities.monitoring.alerts import alert_rules
 from kbpg.credentials.certificate_store import CA_FILE
+from kbpg.engine.context import Context
+from kbpg.inventory.hosts import Host
+from kbpg.inventory.model import Inventory
 from kbpg.inventory.pooler_processes import (
     pooler_processes,
 )
 from kbpg.services.templates import yaml_block
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from kbpg.engine.context import Context
-    from kbpg.inventory.hosts import Host
-    from kbpg.inventory.model import Inventory
 
 CONFIGURATION = "prometheus.yml"
 RULES = "rules.yml"

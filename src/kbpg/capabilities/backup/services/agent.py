@@ -3,10 +3,12 @@
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kbpg.capabilities.backup.services.pgbackrest import AGENT_LAUNCHER, CONTAINER_CONFIG_DIR
 from kbpg.credentials import scram
+from kbpg.credentials.model import Credentials
+from kbpg.engine.transport.host import Writer
 from kbpg.inventory.types import POOLER_ROLE
 from kbpg.on_host.backup.catalog import format_time
 from kbpg.on_host.backup.messages import (
@@ -25,10 +27,6 @@ from kbpg.on_host.protocol import Failure, Reply
 from kbpg.services.agent_client import AgentFailed
 from kbpg.services.compat_backup_agent import AnyReleaseAgentClient
 from kbpg.services.layout import PGBACKREST, REPLICATION_USER, REWIND_USER
-
-if TYPE_CHECKING:
-    from kbpg.credentials.model import Credentials
-    from kbpg.engine.transport.host import Writer
 
 RELATIVE_REUSE = 3600.0
 """Seconds for which repeating a relative target such as `10m` still means the same point in time."""

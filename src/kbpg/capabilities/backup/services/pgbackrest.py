@@ -7,15 +7,18 @@ import re
 import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kbpg.common.errors import CredentialsError, describe_os_error
 from kbpg.common.secret import Secret
 from kbpg.common.units import DAY
 from kbpg.credentials import storage
 from kbpg.credentials.model import BACKUP_KEY
+from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.transport.host import Output
+from kbpg.inventory.backup import Backup
+from kbpg.inventory.hosts import Host
 from kbpg.on_host import backup as agent
 from kbpg.on_host.backup.catalog import SeenBackup
 from kbpg.on_host.backup.host import MAX_REPOSITORIES, SMALLEST_RESERVE, AgentSettings, ReplicaBackups
@@ -26,12 +29,6 @@ from kbpg.services.files import NOT_FOUND_STATUS, combined_digest
 from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, Layout, host_paths
 from kbpg.services.templates import render, templates_directory
 lazy from kbpg.credentials.certificates.parsing import common_name, parse_certificates
-
-if TYPE_CHECKING:
-    from kbpg.engine.context import Context
-    from kbpg.inventory.backup import Backup
-    from kbpg.inventory.hosts import Host
-
 
 # --- Files on the hosts ---
 

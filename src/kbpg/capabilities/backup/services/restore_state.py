@@ -4,18 +4,14 @@ import json
 import shlex
 from collections.abc import Collection
 from dataclasses import asdict, dataclass, replace
-from typing import TYPE_CHECKING
 
 from kbpg.common.errors import Refused
 from kbpg.common.phases import Begins, Phase, RecordedProgress
+from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
+from kbpg.engine.model import Runtime
 from kbpg.on_host.codec import from_json
 from kbpg.services.state_file import RESTORE_STATE, DamagedState, is_plain_name
-
-if TYPE_CHECKING:
-    from kbpg.engine.context import Context
-    from kbpg.engine.model import Runtime
-
 
 COPY = "restored"
 """The name of the copy; there is only one at a time."""

@@ -3,17 +3,14 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kbpg.capabilities.backup.services.archiver import PRIMARY_SINCE
+from kbpg.engine.context import Context
 from kbpg.engine.facts import SqlFact
 from kbpg.engine.transport.sql import Login
 from kbpg.inventory.types import STREAM_ROLE
 from kbpg.services.layout import repository_path
-
-if TYPE_CHECKING:
-    from kbpg.engine.context import Context
-
 
 DIRECTORY = "stream"
 """Inside the repository, so that the repository server can serve it to a db host during a restore."""

@@ -4,19 +4,16 @@ import functools
 import zipfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
+from kbpg.common.secret import Secret
+from kbpg.engine.context import Context
+from kbpg.engine.transport.host import Writer
 from kbpg.on_host import migration as agent
 from kbpg.on_host.migration.messages import AwaitComparison, ForgetComparison, MigrationRequest, Verified
 from kbpg.on_host.protocol import Reply
 from kbpg.services.agent_client import AgentClient
 from kbpg.services.agent_zip import build_agent_zip
 from kbpg.services.layout import OWNER, PATRONI, host_paths
-
-if TYPE_CHECKING:
-    from kbpg.common.secret import Secret
-    from kbpg.engine.context import Context
-    from kbpg.engine.transport.host import Writer
 
 PROGRAM = "/tmp/kbpg-migration.zip"  # noqa: S108 (private to the container)
 CONTAINER_CONFIG_DIR = "/etc/patroni"

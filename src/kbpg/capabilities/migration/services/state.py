@@ -4,20 +4,17 @@ import json
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, field, replace
-from typing import TYPE_CHECKING
 
 from kbpg.common.errors import Refused
 from kbpg.common.phases import Begins, Phase, RecordedProgress
 from kbpg.engine.context import Context, SiblingCluster
+from kbpg.engine.facts import Facts
+from kbpg.engine.model import Runtime
+from kbpg.inventory.model import Inventory
 from kbpg.on_host.migration import FENCED, UPGRADE
 from kbpg.services.hooks import ServiceHooks
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import IMPORT_STATE, UPGRADE_STATE, StateFile, is_plain_name, newest_of
-
-if TYPE_CHECKING:
-    from kbpg.engine.facts import Facts
-    from kbpg.engine.model import Runtime
-    from kbpg.inventory.model import Inventory
 
 PREPARING, RUNNING, CUTTING_OVER, FINISHING, UNDOING = (
     "preparing",
