@@ -1,8 +1,7 @@
 """`kbpg maintenance run`: decide whether there is work in this window, do it, and record the result."""
 
 import signal
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
@@ -20,6 +19,7 @@ from kbpg.capabilities.maintenance.window_run import (
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.session_setup import open_session_with_spinner
 from kbpg.common.errors import Exit, LongTransactions
+from kbpg.common.parallel import signal_handler
 from kbpg.engine.lock import LockTaken, to_user_error
 from kbpg.engine.needs import READ_FOR_DIAGNOSIS
 from kbpg.engine.options import Options
@@ -102,15 +102,10 @@ def _run_task(run: WindowRun, task: Task) -> None:
                 raise
 
 
-@contextmanager
-def _stopping_on_sigterm(run: WindowRun) -> Iterator[None]:
+def _stopping_on_sigterm(run: WindowRun) -> AbstractContextManager[None]:
     """Let `systemctl stop` end the run: at once if it only waits, or else after the current change."""
 
     def request_stop(signum: int, frame: object) -> None:
         run.stop_requested = True
 
-    previous = signal.signal(signal.SIGTERM, request_stop)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, previous)
+    return signal_handler(signal.SIGTERM, request_stop)

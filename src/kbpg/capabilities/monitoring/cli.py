@@ -1,6 +1,5 @@
 """`kbpg monitoring`: export health checks as metrics periodically, test alerts, and write Prometheus files."""
 
-import contextlib
 import json
 import re
 import signal
@@ -8,7 +7,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import suppress
 from dataclasses import asdict, replace
 from datetime import datetime
 from pathlib import Path
@@ -39,7 +38,7 @@ from kbpg.common.errors import (
     describe_os_error,
 )
 from kbpg.common.local import format_kbpg_command, replace_file
-from kbpg.common.parallel import parallel_map
+from kbpg.common.parallel import parallel_map, signal_handler
 from kbpg.common.prompts import SUDO_PASSWORD_VARIABLE, subprocess_environment
 from kbpg.common.secret import mask_json_strings
 from kbpg.common.wait import periodically
@@ -256,10 +255,10 @@ def check_and_export_periodically(options: Options) -> int:
     nothing in memory. Raises `KbpgError` if the first round cannot start.
     """
     every = require_monitoring_config(read_context(options, credentials_exist=True)[0].inventory).check_every
-    with contextlib.suppress(KeyboardInterrupt), _treat_sigterm_as_interrupt():
+    with suppress(KeyboardInterrupt), signal_handler(signal.SIGTERM, signal.default_int_handler):
         for _ in periodically(lambda: every):  # noqa: B023 (the latest value)
             _run_checks_in_subprocess(options)
-            with contextlib.suppress(KbpgError):  # being edited; the subprocess has reported the error
+            with suppress(KbpgError):  # being edited; the subprocess has reported the error
                 every = require_monitoring_config(load(options.inventory_path)).check_every
     return int(Exit.OK)
 
@@ -304,16 +303,6 @@ def _watch_once_command_line(options: Options) -> list[str]:
         *(name for name, given in flags.items() if given),
         *("-v" for _ in range(options.verbose)),
     ]
-
-
-@contextmanager
-def _treat_sigterm_as_interrupt() -> Iterator[None]:
-    """Treat SIGTERM, with which systemd stops a service, like Ctrl-C."""
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, before)
 
 
 # --- monitoring config ---
