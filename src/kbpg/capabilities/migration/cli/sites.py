@@ -54,13 +54,16 @@ def order_sites(own: Runtime, other: Runtime) -> UpgradeSites:
 
 
 @contextmanager
-def open_upgrade_sites(options: Options, console: Console, needs: Needs) -> Iterator[UpgradeSites]:
-    with open_session_with_spinner(options, console, "upgrade", needs) as session:
+def open_upgrade_sites(options: Options, needs: Needs) -> Iterator[tuple[Console, UpgradeSites]]:
+    with (
+        Console.from_options(options) as console,
+        open_session_with_spinner(options, console, "upgrade", needs) as session,
+    ):
         own = runtime_for_session(session, console)
         peer = own.context.inventory.peer
         if peer is None:
-            yield UpgradeSites(own, read_upgrade(own))
+            yield console, UpgradeSites(own, read_upgrade(own))
             return
         peer_needs = needs.with_deadline(SHORT_DEADLINE)
         with open_session_with_spinner(peer_options(options, peer), console, "upgrade", peer_needs) as theirs:
-            yield order_sites(own, runtime_for_session(theirs, console))
+            yield console, order_sites(own, runtime_for_session(theirs, console))

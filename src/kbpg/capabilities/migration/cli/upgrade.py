@@ -72,10 +72,7 @@ def upgrade_cluster(
         raise UsageError("expected --to VERSION or a subcommand", hint="kbpg upgrade --help")
     _require_supported(to)
     options: Options = ctx.obj
-    with (
-        Console.from_options(options) as console,
-        _open_for_upgrade(options, console, skip_checksums=skip_checksums) as sites,
-    ):
+    with _open_for_upgrade(options, skip_checksums=skip_checksums) as (console, sites):
         _run_upgrade(
             options, console, sites, to, in_place=in_place, prepare=False, skip_checksums=skip_checksums
         )
@@ -89,10 +86,7 @@ def check_upgrade(
     """List the obstacles to an upgrade, each with its fix."""
     _require_supported(to)
     options: Options = ctx.obj
-    with (
-        Console.from_options(options) as console,
-        open_upgrade_sites(options, console, READ_REACHABLE_HOSTS) as sites,
-    ):
+    with open_upgrade_sites(options, READ_REACHABLE_HOSTS) as (console, sites):
         _require_all_hosts(sites.runtime)
         if sites.state:
             raise Refused(
@@ -113,10 +107,7 @@ def prepare_upgrade(
     """
     _require_supported(to)
     options: Options = ctx.obj
-    with (
-        Console.from_options(options) as console,
-        _open_for_upgrade(options, console, skip_checksums=skip_checksums) as sites,
-    ):
+    with _open_for_upgrade(options, skip_checksums=skip_checksums) as (console, sites):
         _run_upgrade(options, console, sites, to, in_place=False, prepare=True, skip_checksums=skip_checksums)
 
 
@@ -128,7 +119,7 @@ def finish_upgrade(ctx: typer.Context) -> None:
     The old version's data is removed, so the upgrade cannot be undone afterwards.
     """
     options: Options = ctx.obj
-    with Console.from_options(options) as console, _open_upgrade_in_progress(options, console) as sides:
+    with _open_upgrade_in_progress(options) as (console, sides):
         _finish(options, console, sides)
 
 
@@ -145,10 +136,7 @@ def undo_upgrade(
     """Return to the old version on all hosts."""
     options: Options = ctx.obj
     needs = FORCED_UNDO_NEEDS if force else UPGRADE_NEEDS
-    with (
-        Console.from_options(options) as console,
-        _open_upgrade_in_progress(options, console, needs, skip_checksums=skip_checksums) as sides,
-    ):
+    with _open_upgrade_in_progress(options, needs, skip_checksums=skip_checksums) as (console, sides):
         _undo(options, console, sides, force=force)
 
 
@@ -160,10 +148,7 @@ def resync_upgrade(ctx: typer.Context, skip_checksums: SkipChecksums = False) ->
     The rows that differ are copied, and replication resumes.
     """
     options: Options = ctx.obj
-    with (
-        Console.from_options(options) as console,
-        _open_upgrade_in_progress(options, console, skip_checksums=skip_checksums) as sides,
-    ):
+    with _open_upgrade_in_progress(options, skip_checksums=skip_checksums) as (console, sides):
         _resync(options, console, sides)
 
 
@@ -173,29 +158,29 @@ def _require_supported(to: int) -> None:
 
 
 @contextmanager
-def _open_for_upgrade(options: Options, console: Console, *, skip_checksums: bool) -> Iterator[UpgradeSites]:
+def _open_for_upgrade(options: Options, *, skip_checksums: bool) -> Iterator[tuple[Console, UpgradeSites]]:
     """Open the sites, and roll back an upgrade that was interrupted before it could cut over."""
-    with open_upgrade_sites(options, console, UPGRADE_NEEDS) as sites:
+    with open_upgrade_sites(options, UPGRADE_NEEDS) as (console, sites):
         _require_all_hosts(sites.runtime)
         state = sites.state
         if state and state.phase not in (RUNNING, CUTTING_OVER) and state.serving == state.old.major:
             sites.runtime.report("rolling back an interrupted upgrade first")
             united, _ = upgrade.undo(_resume(sites, state, skip_checksums=skip_checksums))
             sites = replace(sites, runtime=united, state=None)
-        yield sites
+        yield console, sites
 
 
 @contextmanager
 def _open_upgrade_in_progress(
-    options: Options, console: Console, needs: Needs = UPGRADE_NEEDS, *, skip_checksums: bool = False
-) -> Iterator[Sides]:
-    with open_upgrade_sites(options, console, needs) as sites:
+    options: Options, needs: Needs = UPGRADE_NEEDS, *, skip_checksums: bool = False
+) -> Iterator[tuple[Console, Sides]]:
+    with open_upgrade_sites(options, needs) as (console, sites):
         if sites.state is None:
             raise Refused(
                 "no upgrade is in progress",
                 hint="kbpg apply-all completes one that was interrupted at its very end",
             )
-        yield _resume(sites, sites.state, skip_checksums=skip_checksums)
+        yield console, _resume(sites, sites.state, skip_checksums=skip_checksums)
 
 
 def _require_all_hosts(runtime: Runtime) -> None:
