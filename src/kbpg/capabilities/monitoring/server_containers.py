@@ -31,6 +31,7 @@ from kbpg.services.docker import PROMETHEUS_CONTAINERS
 from kbpg.services.files import combined_digest
 from kbpg.services.layout import ALERTMANAGER, OWNER, PROMETHEUS, host_paths
 from kbpg.steps.images import prometheus_image
+from kbpg.steps.node import ConfigDirectory
 from kbpg.steps.resources.container import (
     ONE_OFF_OPTIONS,
     BackgroundContainer,
@@ -41,7 +42,7 @@ from kbpg.steps.resources.container import (
     RemovedContainers,
     read_log_tail,
 )
-from kbpg.steps.resources.files import Directory, File
+from kbpg.steps.resources.files import Directory
 from kbpg.steps.resources.identity import RemovedFile
 from kbpg.steps.resources.image import Images
 from kbpg.steps.resources.probe import Probe
@@ -89,7 +90,7 @@ def monitoring_server_stages(context: Context) -> Sequence[Stage]:
     image = Images("Prometheus", [prometheus_image(context)], [host.name])
     programs = _prometheus_service(context), _alertmanager_service(context)
     resources: list[Resource] = [Directory(host_paths(context).monitoring_dir)]
-    resources += [each for program in programs for each in _service_resources(context, program)]
+    resources += [each for program in programs for each in _service_resources(context, host, program)]
     if not any(heartbeat.URL_FILE in program.files for program in programs):
         directory = host_paths(context).monitoring_service_dir(ALERTMANAGER)
         resources.append(RemovedFile(f"{directory}/etc/{heartbeat.URL_FILE}"))
@@ -164,30 +165,27 @@ class _BackgroundReload(LoadedConfiguration):
         return Impact.NONE
 
 
-def _service_resources(context: Context, program: MonitoringService) -> list[Resource]:
-    paths = host_paths(context)
+def _service_resources(context: Context, host: Host, program: MonitoringService) -> list[Resource]:
     image = prometheus_image(context)
-    directory = paths.monitoring_service_dir(program.container)
-    marker = paths.loaded_config_marker(program.container)
+    directory = host_paths(context).monitoring_service_dir(program.container)
+    settings = ConfigDirectory(context, host, program.container, f"{directory}/etc")
     files = [
-        File(
-            f"{directory}/etc/{name}",
+        settings.file(
+            name,
             content,
-            owner=OWNER,
-            mode=0o600,
             secret=program.secret,
             check=_config_validator(image.name, program.checks[name]) if name in program.checks else None,
-            marker=marker,
         )
         for name, content in program.files.items()
     ]
-    config = ContainerConfiguration(program.container, marker, combined_digest(program.files.values()))
+    digest = combined_digest(program.files.values())
+    config = ContainerConfiguration(program.container, settings.marker, digest)
     spec = ContainerSpec(
         name=program.container,
         image=image.name,
         inputs=image.inputs,
         command=program.command,
-        mounts=(f"{directory}/etc:{CONFIGURATION}:ro", f"{directory}/data:{DATA}:rw"),
+        mounts=(f"{settings.path}:{CONFIGURATION}:ro", f"{directory}/data:{DATA}:rw"),
         stop_timeout=STOP_TIMEOUT,
         memory=program.memory,
         cpu_shares=BACKGROUND_CPU_SHARES,
@@ -195,7 +193,7 @@ def _service_resources(context: Context, program: MonitoringService) -> list[Res
     return [
         *(
             Directory(path, owner=OWNER, mode=0o700)
-            for path in (directory, f"{directory}/etc", f"{directory}/data")
+            for path in (directory, settings.path, f"{directory}/data")
         ),
         *files,
         BackgroundContainer(spec, PROMETHEUS_CONTAINERS, config),

@@ -70,9 +70,7 @@ class ScratchTransaction:
         script = [SQL("savepoint step; set transaction read only"), *assignments, query]
         try:
             cursor = self._connection.execute(SQL("; ").join(script))
-            while cursor.nextset():
-                pass
-            return cursor.fetchall()
+            return cursor.set_result(-1).fetchall()
         finally:
             if not self._connection.closed:
                 self._connection.execute("rollback to step; release step")

@@ -112,13 +112,11 @@ def repair(ctx: typer.Context) -> None:
     with open_command(options, "backup repair", BACKUP_NEEDS, question=question) as (console, _, runtime):
         result = backups.repair(runtime)
         found = backups.read_repository_contents(runtime)
-    if options.json:
-        console.print_json({"replaced": result.replaced, "restored": result.restored})
-    else:
-        lines = [Line(f"restored {text}", Style.GOOD) for text in result.restored]
-        lines += [Line(f"replaced {name}", Style.GOOD) for name in result.replaced]
-        lines = lines or [Line("found nothing that kbpg can repair")]
-        console.print_result([*lines, Line(), *_format_backup_list(found)])
+    lines = [Line(f"restored {text}", Style.GOOD) for text in result.restored]
+    lines += [Line(f"replaced {name}", Style.GOOD) for name in result.replaced]
+    lines = lines or [Line("found nothing that kbpg can repair")]
+    document = {"replaced": result.replaced, "restored": result.restored}
+    console.report(document, [*lines, Line(), *_format_backup_list(found)])
 
 
 def take_backup(options: Options, *, full: bool) -> int:

@@ -23,8 +23,7 @@ def check_pgbackrest_known_bugs(snapshot: Snapshot) -> Iterable[Observation]:
     if not _encrypts(snapshot.context):
         return
     affected = {}
-    for host in snapshot.connected_db_hosts:
-        version = snapshot.facts.get_or_none(SERVICE_VERSION, host)
+    for host, version in snapshot.on_nodes(SERVICE_VERSION).items():
         if version and release_numbers(version) < release_numbers(FIXED_SUBKEYS):
             affected[host] = version
     if affected:

@@ -11,7 +11,7 @@ from typing import Any
 
 from kbpg.capabilities.backup.services.pgbackrest import AGENT_SETTINGS_FILE, Stanza, parse_stanzas
 from kbpg.common.units import DAY
-from kbpg.engine.facts import NotKnown, ShellFact
+from kbpg.engine.facts import UNEXPECTED_RESPONSE, NotKnown, ShellFact
 from kbpg.engine.transport.host import Output
 from kbpg.on_host.backup.catalog import SeenBackup
 from kbpg.on_host.backup.space import SpaceRecord
@@ -26,7 +26,6 @@ DISCARDED_PERIOD = 86400
 """Seconds over which the agent counts discarded segments."""
 
 _SEPARATOR = "kbpg-next"
-_MALFORMED = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
 
 
 @dataclass(frozen=True)
@@ -167,14 +166,14 @@ class BackupStateFact(ShellFact[BackupState | None]):
                 now=float(int(now)),
                 space={each.disk: each for each in _parse_space_records(records, int(now))},
             )
-        except _MALFORMED as error:
+        except UNEXPECTED_RESPONSE as error:
             raise NotKnown(f"could not read the backup state file: {error}") from None
 
 
 def _parse_verdicts(text: str, state: Mapping[str, Any]) -> Iterator[Verdict]:
     """Yield those on the current cluster and repositories."""
     for line in text.splitlines():
-        with suppress(*_MALFORMED):
+        with suppress(*UNEXPECTED_RESPONSE):
             record = json.loads(line)
             verdict = from_json(Verdict, record["verdict"])
             if math.isfinite(verdict.time) and all(
@@ -186,7 +185,7 @@ def _parse_verdicts(text: str, state: Mapping[str, Any]) -> Iterator[Verdict]:
 def _parse_space_records(text: str, now: int) -> Iterator[SpaceRecord]:
     """Yield those of the last day: nothing is measured during a restore test."""
     for line in text.splitlines():
-        with suppress(*_MALFORMED):
+        with suppress(*UNEXPECTED_RESPONSE):
             record = from_json(SpaceRecord, json.loads(line))
             sizes = (record.sample.used, record.sample.needed, record.sample.free or 0, *record.daily_demand)
             if abs(now - record.time) < DAY and all(size.bit_length() < 64 for size in sizes):
@@ -209,7 +208,7 @@ def _parse_archive_state(text: str, now: int) -> ArchiveState:
             discarded,
             bool(found.get("catching_up")),
         )
-    except _MALFORMED:
+    except UNEXPECTED_RESPONSE:
         return ArchiveState()
 
 
@@ -218,5 +217,5 @@ def _parse_failed_restore_test(text: str) -> FailedRestoreTest | None:
         found = json.loads(text)
         at = datetime.fromisoformat(found["at"]).astimezone(UTC)
         return FailedRestoreTest(at, str(found["error"])) if found["error"] else None
-    except _MALFORMED:
+    except UNEXPECTED_RESPONSE:
         return None

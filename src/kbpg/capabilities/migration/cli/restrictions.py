@@ -7,8 +7,7 @@ from kbpg.capabilities.migration.services.state import (
     FINISHING,
     STANDBY,
     Upgrade,
-    find_upgrade,
-    read_state_files,
+    read_upgrade,
 )
 from kbpg.capabilities.sites.state import site_name
 from kbpg.cli.session.checks import upgrade_refusal
@@ -25,7 +24,7 @@ def check_command(opening: OpeningSession, needs: Needs) -> None:
     swaps_sites = Effect.CHANGES_SITE_ROLE in needs.effects and needs.is_refused_by(Situation.UPGRADE)
     if not (opening.context.sibling or swaps_sites):
         return
-    state = find_upgrade(opening.context, read_state_files(opening.make_runtime()))
+    state = read_upgrade(opening.make_runtime())
     if state is None:
         return
     if state.role is None:

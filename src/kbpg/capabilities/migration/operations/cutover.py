@@ -45,7 +45,7 @@ from kbpg.operations import patroni_pause
 from kbpg.operations.failover import request_promotion
 from kbpg.services.layout import PATRONI
 from kbpg.services.missing_data import require_volumes_mounted
-from kbpg.services.patroni import ConfigFact, NodeFact
+from kbpg.services.patroni import ConfigFact, NodeFact, read_node
 from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.steps.resources.wal_position import read_wal_positions
 
@@ -171,8 +171,7 @@ def _settle_in_place(sides: Sides) -> None:
                 pass  # the conversion was cut short before it replaced the container
         nodes.start_node(new, name)
         route_to(sides, state.new.major, name)
-        node = NodeFact(new.context.inventory.ports.patroni)
-        if (status := new.read(node, name)) and status.timeline > 1:
+        if (status := read_node(new, name)) and status.timeline > 1:
             sides.report("warning: the new primary started with recovery, which empties unlogged tables")
         sides.begin(UpgradePhase.SERVE, replace(sides.state, serving=state.new.major))
         return
