@@ -1,6 +1,6 @@
 """The exporters for hosts, PostgreSQL and PgBouncer."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -178,23 +178,23 @@ def exporter_directories(context: Context, host: Host) -> list[Directory]:
     return found
 
 
-def exporter_resources(context: Context, host: Host, exporter: Exporter) -> list[Resource]:
-    path = host_paths(context).monitoring_service_dir(exporter.container)
-    directory = ConfigDirectory(context, host, exporter.container, path, owner=exporter.user)
-    encrypted = context.inventory.tls.mode == "require"
-    contents = {**exporter.files, WEB_CONFIG: _web_config(encrypted=encrypted)}
-    files = directory.tls_files()
-    files += [
-        directory.file(name, text, secret=name in ("password", "pgpass")) for name, text in contents.items()
-    ]
-    config = directory.configuration(*contents.values())
-    fact = exporter_containers(context.inventory, host.name)
-    spec = _container_spec(context, host, exporter)
-    return [
-        *files,
-        BackgroundContainer(spec, fact, config),
-        LoadedConfiguration(config, fact, partial(restart_container, spec), files),
-    ]
+def exporter_resources(context: Context, host: Host) -> Iterator[Resource]:
+    for exporter in host_exporters(context, host):
+        path = host_paths(context).monitoring_service_dir(exporter.container)
+        directory = ConfigDirectory(context, host, exporter.container, path, owner=exporter.user)
+        encrypted = context.inventory.tls.mode == "require"
+        contents = {**exporter.files, WEB_CONFIG: _web_config(encrypted=encrypted)}
+        files = directory.tls_files()
+        files += [
+            directory.file(name, text, secret=name in ("password", "pgpass"))
+            for name, text in contents.items()
+        ]
+        config = directory.configuration(*contents.values())
+        fact = exporter_containers(context.inventory, host.name)
+        spec = _container_spec(context, host, exporter)
+        yield from files
+        yield BackgroundContainer(spec, fact, config)
+        yield LoadedConfiguration(config, fact, partial(restart_container, spec), files)
 
 
 def _container_spec(context: Context, host: Host, exporter: Exporter) -> ContainerSpec:
@@ -243,20 +243,21 @@ class MetricsFact(RestFact[bool]):
         return f"\n{self.metric}" in body
 
 
-def metrics_probe(host: Host, exporter: Exporter) -> Probe:
-    fact = MetricsFact(exporter.port, exporter.metric, exporter.probe_path)
-    title = f"port {exporter.port} has metrics"
-    return server_containers.container_probe(
-        host, exporter.container, title, exporter.metric.strip(), fact, METRICS_DEADLINE
-    )
+def metrics_probes(context: Context, host: Host) -> Iterator[Probe]:
+    for exporter in host_exporters(context, host):
+        fact = MetricsFact(exporter.port, exporter.metric, exporter.probe_path)
+        title = f"port {exporter.port} has metrics"
+        yield server_containers.container_probe(
+            host, exporter.container, title, exporter.metric.strip(), fact, METRICS_DEADLINE
+        )
 
 
-def exporter_removal(context: Context, host: Host) -> RemovedContainers:
+def exporter_removal(context: Context, host: Host) -> list[Resource]:
     """Return the resource that removes the exporters and their files, but nothing else in the same directory."""
     paths = host_paths(context)
     names = exporter_containers(context.inventory, host.name).names
     directories = (paths.textfile_metrics_dir, *map(paths.monitoring_service_dir, names))
-    return RemovedContainers(context, "exporters", names, directories, parent=paths.monitoring_dir)
+    return [RemovedContainers(context, "exporters", names, directories, parent=paths.monitoring_dir)]
 
 
 def unused_exporter_removal(context: Context) -> RemovedContainers:

@@ -3,7 +3,7 @@
 Neither has authentication, and both expose everything about the cluster, so they listen only on the loopback address.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 
@@ -13,10 +13,8 @@ from kbpg.common.units import DAY, MB
 from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, Fact, Facts, NotKnown
 from kbpg.engine.model import (
-    CONTROLLER,
     Change,
     Impact,
-    Placed,
     Resource,
     Runtime,
     Stage,
@@ -46,6 +44,7 @@ from kbpg.steps.resources.files import Directory
 from kbpg.steps.resources.identity import RemovedFile
 from kbpg.steps.resources.image import Images
 from kbpg.steps.resources.probe import Probe
+from kbpg.steps.stage_list import on_controller, on_host
 
 STOP_TIMEOUT = 30
 """Seconds for Prometheus to flush its in-memory data; it replays anything unflushed at its next start."""
@@ -80,13 +79,14 @@ CONFIGURATION, DATA = "/etc/kbpg", "/data"
 """The configuration and data directories in the containers."""
 
 
-def monitoring_server_stages(context: Context) -> Sequence[Stage]:
-    """Return the stages that install the monitoring server, and remove it from the other proxies."""
+def monitoring_server_stages(context: Context) -> Iterator[Stage]:
+    """Yield the stages that install the monitoring server, and remove it from the other proxies."""
     host = context.inventory.monitoring_host
     others = [each.name for each in context.inventory.proxies if each != host]
-    former = [Stage("remove unused Prometheus", on_each(others, MonitoringServerRemoved(context)))]
+    if others or host is None:
+        yield Stage("remove unused Prometheus", on_each(others, MonitoringServerRemoved(context)))
     if host is None:
-        return former
+        return
     image = Images("Prometheus", [prometheus_image(context)], [host.name])
     programs = _prometheus_service(context), _alertmanager_service(context)
     resources: list[Resource] = [Directory(host_paths(context).monitoring_dir)]
@@ -94,13 +94,10 @@ def monitoring_server_stages(context: Context) -> Sequence[Stage]:
     if not any(heartbeat.URL_FILE in program.files for program in programs):
         directory = host_paths(context).monitoring_service_dir(ALERTMANAGER)
         resources.append(RemovedFile(f"{directory}/etc/{heartbeat.URL_FILE}"))
-    return (
-        *(former if others else ()),
-        Stage("Prometheus image", (Placed(CONTROLLER, image),)),
-        Stage("Prometheus", tuple(Placed(host.name, each) for each in resources)),
-        Stage(
-            "wait for Prometheus", tuple(Placed(host.name, _readiness_probe(host, each)) for each in programs)
-        ),
+    yield Stage("Prometheus image", on_controller(image))
+    yield Stage("Prometheus", on_host(host.name, *resources))
+    yield Stage(
+        "wait for Prometheus", on_host(host.name, *(_readiness_probe(host, each) for each in programs))
     )
 
 

@@ -36,9 +36,9 @@ def check_backup_containers(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_wal_stream(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the repository host if backup.stream_wal is on and its stream is down or lagging."""
-    keeper = snapshot.inventory.repository_host
+    keeper = wal_stream.receiver_host(snapshot.context)
     leader = snapshot.primary
-    if keeper is None or not wal_stream.is_streaming_enabled(snapshot.context):
+    if keeper is None:
         return
     if drift := list(observe_container_drift(snapshot, "07", WAL_STREAM)):
         yield from drift

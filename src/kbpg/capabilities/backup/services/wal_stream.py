@@ -9,6 +9,7 @@ from kbpg.capabilities.backup.services.archiver import PRIMARY_SINCE
 from kbpg.engine.context import Context
 from kbpg.engine.facts import SqlFact
 from kbpg.engine.transport.sql import Login
+from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import STREAM_ROLE
 from kbpg.services.layout import repository_path
 
@@ -18,9 +19,9 @@ LAG_THRESHOLD = 5.0
 """Seconds of lag above which `diagnose` reports the stream. Nothing enforces it: commits never wait."""
 
 
-def is_streaming_enabled(context: Context) -> bool:
+def receiver_host(context: Context) -> Host | None:
     backup = context.inventory.backup
-    return bool(backup and backup.stream_wal)
+    return context.inventory.repository_host if backup and backup.stream_wal else None
 
 
 def received_wal_path(context: Context) -> str:

@@ -242,12 +242,7 @@ def repositories_reachable_probe(context: Context) -> Probe:
 
 
 def _agent_log_lines(context: Context, runtime: Runtime) -> list[str]:
-    return [
-        line
-        for name in context.db_names
-        if name in runtime.hosts
-        for line in read_log_tail(runtime, PGBACKREST, name)
-    ]
+    return [line for name in context.db_names for line in read_log_tail(runtime, PGBACKREST, name)]
 
 
 class BackupServicesRemoved(Resource):

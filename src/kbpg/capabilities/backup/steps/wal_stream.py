@@ -1,6 +1,6 @@
 """Part of step 07: stream WAL to the proxy that has a repository (`backup.stream_wal`)."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator
 from functools import partial
 
 lazy from psycopg.sql import SQL, Identifier
@@ -9,7 +9,7 @@ from kbpg.capabilities.backup.services import pgbackrest, wal_stream
 from kbpg.capabilities.backup.services.wal_stream import SafeFact
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import ABSENT, CLUSTER, Change, Placed, Resource, Runtime, Stage, State, Want
+from kbpg.engine.model import ABSENT, Change, Resource, Runtime, Stage, State, Want, on_each
 from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import STREAM_ROLE
@@ -32,6 +32,7 @@ from kbpg.steps.resources.container import (
 from kbpg.steps.resources.databases import PrimaryResource
 from kbpg.steps.resources.files import Directory, File
 from kbpg.steps.resources.probe import Probe
+from kbpg.steps.stage_list import on_cluster, per_host, stage_list
 
 CONTAINER_CONFIG_DIR = "/etc/wal-stream"
 STOP_TIMEOUT = 10
@@ -49,23 +50,16 @@ _DESIRED_STATE: State = {
 }
 
 
-def stages(context: Context) -> Sequence[Stage]:
-    """Return the stages. If WAL streaming is off, they remove what was installed earlier."""
-    keeper = context.inventory.repository_host if wal_stream.is_streaming_enabled(context) else None
-    role = Stage("WAL streaming role", (Placed(CLUSTER, StreamRole(context, enabled=keeper is not None)),))
-    others = tuple(
-        Placed(each.name, _receiver_removal(context)) for each in context.inventory.proxies if each != keeper
-    )
-    gone = [Stage("remove unused WAL receivers", others)] if others else []
-    if keeper is None:
-        return (*gone, role)
-    receiver = tuple(Placed(keeper.name, each) for each in _receiver_resources(context, keeper))
-    return (
-        *gone,
-        role,
-        Stage("WAL receiver", receiver),
-        Stage("streaming", (Placed(CLUSTER, _streaming_probe(context, keeper)),)),
-    )
+@stage_list
+def stages(context: Context) -> Iterator[Stage]:
+    """If WAL streaming is off, the stages remove what was installed earlier."""
+    keeper = wal_stream.receiver_host(context)
+    if others := [each.name for each in context.inventory.proxies if each != keeper]:
+        yield Stage("remove unused WAL receivers", on_each(others, _receiver_removal(context)))
+    yield Stage("WAL streaming role", on_cluster(StreamRole(context, enabled=keeper is not None)))
+    if keeper:
+        yield Stage("WAL receiver", per_host(context, [keeper], _receiver_resources))
+        yield Stage("streaming", on_cluster(_streaming_probe(context, keeper)))
 
 
 def _receiver_removal(context: Context) -> RemovedContainers:
