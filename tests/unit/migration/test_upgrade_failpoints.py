@@ -9,7 +9,9 @@ from tests.fakes.upgrade_simulation import UpgradeSimulation
 
 from kbpg.capabilities.migration.cli.upgrade import UPGRADE_NEEDS
 from kbpg.capabilities.migration.services.state import UpgradePhase
-from kbpg.common.errors import Refused
+from kbpg.common.errors import HostError, Refused
+from kbpg.engine.facts import NotKnown
+from kbpg.services.patroni import ConfigFact
 from kbpg.services.state_file import UPGRADE_STATE
 
 LIVE = "--to 17"
@@ -181,3 +183,16 @@ def test_a_forced_undo_waits_for_the_volume_whose_data_it_keeps(cluster):
     cluster.unmounted = set()
     cluster.upgrade(FORCED_UNDO)
     assert cluster.kept == [17]
+
+
+@pytest.mark.parametrize("command", [LIVE, IN_PLACE])
+def test_upgrade_is_rolled_back_if_patroni_does_not_return_its_configuration(cluster, monkeypatch, command):
+    answer = cluster.answer
+
+    def answer_without_configuration(host, fact):
+        return NotKnown("timed out") if isinstance(fact, ConfigFact) else answer(host, fact)
+
+    monkeypatch.setattr(cluster, "answer", answer_without_configuration)
+    with pytest.raises(HostError, match="timed out"):
+        cluster.upgrade(command)
+    assert_united(cluster, 16)

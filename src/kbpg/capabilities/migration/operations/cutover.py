@@ -131,7 +131,7 @@ def upgrade_in_place(sides: Sides) -> Waits:
     major = sides.state.new.major
     primary = await_primary(old)
     config = ConfigFact(old.context.inventory.ports.patroni)
-    settings = old.refresh_facts({primary: (config,)}).get(config, primary)
+    settings = old.refresh_facts({primary: (config,)}).require(config, primary)
     proxies = sides.with_all_proxies(sides.state.old.major)
     waits = Waits()
     with _settled_afterwards(sides, sides.state.with_host(primary, major)):

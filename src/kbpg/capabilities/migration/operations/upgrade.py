@@ -160,7 +160,7 @@ def _build_follower(sides: Sides, first: str) -> None:
     _create_slots(sides, old)
     runtime = sides.serving
     config = ConfigFact(sides.serving.context.inventory.ports.patroni)
-    settings = runtime.refresh_facts({first: (config,)}).get(config, first)
+    settings = runtime.refresh_facts({first: (config,)}).require(config, first)
     _await_replay(runtime, first)
     nodes.require_quorum_without(runtime, first)
     if find_primary(runtime) == first:
