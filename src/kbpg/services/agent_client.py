@@ -3,15 +3,11 @@
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from kbpg.common.errors import CommandFailed, HostError
-from kbpg.engine.transport.host import Output
+from kbpg.engine.transport.host import BackgroundProcess, Output, Writer
 from kbpg.on_host.codec import FormatError, from_json
 from kbpg.on_host.protocol import PROGRESS, READY, STATUS, Failure, Reply, Request
-
-if TYPE_CHECKING:
-    from kbpg.engine.transport.host import BackgroundProcess, Writer
 
 
 class AgentFailed(HostError):

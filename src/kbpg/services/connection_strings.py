@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 from urllib.parse import quote, urlencode
 
 from kbpg.common.errors import CredentialsError, UsageError
@@ -14,11 +14,8 @@ from kbpg.credentials.scram import is_verifier
 from kbpg.engine.transport.trust import ca_certificate_file
 from kbpg.inventory import client_timeouts
 from kbpg.inventory.types import read_only_database_name
-
-if TYPE_CHECKING:
-    from kbpg.credentials.model import Credentials
-    from kbpg.inventory.model import Inventory
-
+lazy from kbpg.credentials.model import Credentials
+lazy from kbpg.inventory.model import Inventory
 
 # --- Connection settings ---
 

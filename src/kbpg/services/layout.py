@@ -1,14 +1,9 @@
 """Paths on the hosts, and the names that several steps share."""
 
-from typing import TYPE_CHECKING
-
 from kbpg.inventory.pooler_processes import (
     MAX_PGBOUNCER_PROCESSES,
 )
-
-if TYPE_CHECKING:
-    from kbpg.engine.context import Context
-
+lazy from kbpg.engine.context import Context
 
 PATRONI = "patroni"
 HAPROXY = "haproxy"

@@ -1,16 +1,12 @@
 """The part of a node's configuration that follows from its role in the topology."""
 
-from typing import TYPE_CHECKING
-
+from kbpg.inventory.hosts import DbHost
+from kbpg.inventory.model import Inventory
+from kbpg.inventory.services import Parameter
 from kbpg.services import postgres
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.layout import host_paths
-
-if TYPE_CHECKING:
-    from kbpg.engine.context import Context
-    from kbpg.inventory.hosts import DbHost
-    from kbpg.inventory.model import Inventory
-    from kbpg.inventory.services import Parameter
+lazy from kbpg.engine.context import Context
 
 MEMORY_PARAMETERS = ("shared_buffers", "effective_cache_size", "work_mem", "maintenance_work_mem")
 

@@ -2,17 +2,14 @@
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kbpg.engine.facts import Facts, NotKnown, RestFact
 from kbpg.inventory.document import is_patroni_4_or_newer
 from kbpg.inventory.services import Parameter
 from kbpg.inventory.types import STREAM_ROLE
-
-if TYPE_CHECKING:
-    from kbpg.engine.model import Runtime
-    from kbpg.inventory.model import Inventory
-
+lazy from kbpg.engine.model import Runtime
+lazy from kbpg.inventory.model import Inventory
 
 # --- Dynamic configuration: shared by all nodes, stored in the DCS, changed with PATCH /config ---
 

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 lazy import psycopg
 
@@ -17,15 +17,11 @@ from kbpg.common.errors import HostError
 from kbpg.common.parallel import parallel_map
 from kbpg.engine.facts import CallFact, ConnectTimeout, NoAnswer, NotChecked, NotKnown
 from kbpg.engine.transport import sql
-from kbpg.engine.transport.host import journaled_change
+from kbpg.engine.transport.host import Reader, journaled_change
 from kbpg.engine.transport.sql import Login
 from kbpg.inventory.pooler_processes import PoolerProcess, pooler_processes
 from kbpg.inventory.types import POOLER_ROLE
-
-if TYPE_CHECKING:
-    from kbpg.engine.context import Context
-    from kbpg.engine.transport.host import Reader
-
+lazy from kbpg.engine.context import Context
 
 Row = dict[str, Any]
 

@@ -8,19 +8,15 @@ formulas of PgTune (https://github.com/le0pard/pgtune, web application on SSDs),
 import math
 import re
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING
 
 from kbpg.common.units import GB, KB, MB
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.extensions import extension_libraries, extension_settings
+from kbpg.inventory.model import Inventory
 from kbpg.inventory.pools import pooled_connections
 from kbpg.inventory.rules.versions import FIXED_HNSW
 from kbpg.inventory.services import Parameter, parse_memory_setting
 from kbpg.on_host.log_parsing.formats import LOG_LINE_PREFIX
-
-if TYPE_CHECKING:
-    from kbpg.inventory.model import Inventory
-
 
 BLOCK_SIZE = 8 * KB
 """Bytes of one of PostgreSQL's buffers, the unit of `shared_buffers`."""

@@ -17,7 +17,7 @@ import zlib
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from cryptography.fernet import Fernet, InvalidToken
 from cryptography.hazmat.primitives import hashes
@@ -27,6 +27,7 @@ from kbpg.common.errors import Refused
 from kbpg.common.secret import Secret
 from kbpg.common.wait import Poll
 from kbpg.engine.facts import ConnectTimeout, NotKnown
+from kbpg.engine.model import Runtime
 from kbpg.engine.transport.host import Output, Reader, Writer, journaled_change
 from kbpg.services.data_directory import parse_json_object
 from kbpg.services.docker import ContainerProbe
@@ -34,10 +35,6 @@ from kbpg.services.files import FileState, make_directory
 from kbpg.services.layout import OWNER, PATRONI
 from kbpg.services.quorum import ConsensusMember, MemberFact
 from kbpg.services.state_file import RAFT_REBUILD_STATE, is_plain_name
-
-if TYPE_CHECKING:
-    from kbpg.engine.model import Runtime
-
 
 # --- The state file of a Raft rebuild ---
 

@@ -10,7 +10,7 @@ import functools
 import re
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import yaml as pyyaml
 lazy from jinja2 import (
@@ -21,6 +21,7 @@ lazy from jinja2 import (
     StrictUndefined,
     pass_context,
 )
+lazy from jinja2.runtime import Context
 
 from kbpg.common.local import bundled_file_path
 from kbpg.common.secret import Secret
@@ -43,10 +44,6 @@ from kbpg.inventory.types import (
     read_only_database_name,
 )
 from kbpg.services import postgres, proxy_limits
-
-if TYPE_CHECKING:
-    from jinja2.runtime import Context
-
 
 SECRET_TEMPLATES = frozenset(
     {"backup/pgbackrest.conf.j2", "patroni/secrets.yml.j2", "pgbouncer/userlist.txt.j2"}
