@@ -1,9 +1,8 @@
 """Data types for findings: what was observed, why it matters, and how to fix it."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import IntEnum, StrEnum
-from types import MappingProxyType
 from typing import Any
 
 
@@ -75,7 +74,7 @@ class Repair:
     host: str
     will: str
     risk: str = "none"
-    parameters: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
+    parameters: Mapping[str, str] = frozendict()
 
     def to_json(self) -> dict[str, Any]:
         return {**vars(self), "action": self.action.value, "parameters": dict(self.parameters)}

@@ -6,6 +6,7 @@ accepts only plain values and the class of a node's address.
 """
 
 import base64
+import hashlib
 import io
 import os
 import pickle
@@ -20,8 +21,6 @@ from functools import lru_cache
 from typing import Any
 
 from cryptography.fernet import Fernet, InvalidToken
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.kdf.pbkdf2 import PBKDF2HMAC
 
 from kbpg.common.errors import Refused
 from kbpg.common.secret import Secret
@@ -215,8 +214,8 @@ def _get_cached_cipher(password: Secret) -> Fernet:
 
 @lru_cache(maxsize=4)
 def _derive_cipher(password: Secret) -> Fernet:
-    kdf = PBKDF2HMAC(algorithm=hashes.SHA256(), length=32, salt=SALT, iterations=ITERATIONS)
-    return Fernet(base64.urlsafe_b64encode(kdf.derive(password.reveal().encode())))
+    key = hashlib.pbkdf2_hmac("sha256", password.reveal().encode(), SALT, ITERATIONS)
+    return Fernet(base64.urlsafe_b64encode(key))
 
 
 class _Node:

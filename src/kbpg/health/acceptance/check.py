@@ -3,7 +3,6 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from types import MappingProxyType
 from typing import Any
 
 from kbpg.health.acceptance.subject import AcceptanceSubject
@@ -28,7 +27,7 @@ class CheckVerdict:
     outcome: CheckOutcome
     summary: str
     evidence: tuple[str, ...] = ()
-    figures: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
+    figures: Mapping[str, float] = frozendict()
     applicable: bool = True
 
 
