@@ -778,7 +778,7 @@ def _pooler() -> PgBouncerStatus:
     }
     row = {"name": "keybuzz", "host": "127.0.0.1,192.0.2.12", "port": 5432, "paused": 0, "disabled": 0}
     console = {"name": "pgbouncer", "host": None, "port": 6432, "paused": 0, "disabled": 0}
-    return PgBouncerStatus((pool,), (row, console), state={"paused": "no"}, version="1.24.1")
+    return PgBouncerStatus((pool,), (row, console), version="1.24.1")
 
 
 def _serves(fact: Any, name: str, context: Context) -> bool:

@@ -8,7 +8,7 @@ from abc import abstractmethod
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
 lazy import psycopg
@@ -263,17 +263,13 @@ class ClientAddressesFact(ConsoleFact[Mapping[ServerId, str]]):
 
 @dataclass(frozen=True)
 class PgBouncerStatus:
-    """The rows of PgBouncer's SHOW commands from all processes. A `state` is "yes" if any process is in it."""
+    """The rows of PgBouncer's SHOW commands from all processes. It `is_paused` if any process is."""
 
     pools: tuple[Mapping[str, Any], ...] = ()
     databases: tuple[Mapping[str, Any], ...] = ()
     servers: tuple[Mapping[str, Any], ...] = ()
-    state: Mapping[str, str] = field(default_factory=dict)
+    is_paused: bool = False
     version: str = ""
-
-    @property
-    def is_paused(self) -> bool:
-        return self.state.get("paused") == "yes"
 
     @property
     def has_full_pool(self) -> bool:
@@ -324,6 +320,6 @@ class PoolerFact(ConsoleFact[PgBouncerStatus]):
             pools=tuple(console.show("POOLS")),
             databases=tuple(console.show("DATABASES")),
             servers=tuple(console.show("SERVERS")),
-            state={row["key"]: "yes" for row in console.show("STATE") if row["value"] == "yes"},
+            is_paused=any(row["key"] == "paused" and row["value"] == "yes" for row in console.show("STATE")),
             version=version.removesuffix("/bouncer"),
         )

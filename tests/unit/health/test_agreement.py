@@ -118,7 +118,7 @@ FAULTS = {
     "no write route": (server("primary", "db-1", "DOWN"), "haproxy-no-leader", NONE),
     "two write routes": (server("primary", "db-2", "UP"), "haproxy-route-wrong", NONE),
     "no reads": (server("replicas", "db-3", "MAINT"), "haproxy-replica-down", NONE),
-    "paused PgBouncer": (change("proxy-1", "pooler", state={"paused": "yes"}), "pgbouncer-paused", NONE),
+    "paused PgBouncer": (change("proxy-1", "pooler", is_paused=True), "pgbouncer-paused", NONE),
     "full pool": (change("proxy-1", "pooler", pools=(WAITING,)), "pgbouncer-waiting", NONE),
     "stuck archiving": (archiving_stuck, "archive-failing", NONE),
     "rejected login": (answer("db-3", "postgres", LoginRejected("no entry")), "postgres-silent", NONE),

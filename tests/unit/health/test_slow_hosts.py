@@ -117,14 +117,14 @@ def test_a_query_that_hangs_on_a_slow_host_is_still_hung(clock: Clock) -> None:
     assert type(query(Delayed("late", 12, clock), hung).get_error(hung, "db-1")) is FactTimeout
 
 
-@pytest.mark.parametrize(("state", "is_awaited"), [({}, True), ({"paused": "yes"}, False)])
+@pytest.mark.parametrize(("is_paused", "is_awaited"), [(False, True), (True, False)])
 @pytest.mark.parametrize("query_as", [WritableSessionFact, lambda login: ClientQueryFact("127.0.0.1", login)])
-def test_a_query_that_a_paused_pgbouncer_holds_is_not_awaited(query_as, state, is_awaited):
+def test_a_query_that_a_paused_pgbouncer_holds_is_not_awaited(query_as, is_paused, is_awaited):
     login = Login("app", Secret("password"), "app", 6432)
     held = query_as(login)
     results = {
         NodeFact(8008): SimpleNamespace(is_primary=True),
-        PoolerFact(login): PgBouncerStatus(state=state),
+        PoolerFact(login): PgBouncerStatus(is_paused=is_paused),
         held: FactTimeout("no response"),
     }
     store = FactStore()

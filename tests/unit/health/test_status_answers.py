@@ -72,7 +72,6 @@ POOLER = PgBouncerStatus(
         {"database": "pgbouncer", "user": "pgbouncer", "cl_active": 1},
     ),
     databases=({"name": "keybuzz", "paused": 0},),
-    state={"active": "yes", "paused": "no"},
     version="1.24.1",
 )
 SERVERS = (
@@ -343,13 +342,10 @@ def test_raft_status_comes_from_the_leader_or_the_newest_member_with_a_quorum() 
     assert (found.leader, found.members) == ("192.0.2.99:7000", 3)
 
 
-@pytest.mark.parametrize(
-    ("state", "paused"),
-    [({"paused": "yes"}, 0), ({}, 1), ({"paused": "no"}, 1)],
-)
-def test_a_paused_pgbouncer(state: dict[str, str], paused: int) -> None:
+@pytest.mark.parametrize(("is_paused", "paused"), [(True, 0), (False, 1)])
+def test_a_paused_pgbouncer(is_paused: bool, paused: int) -> None:
     answers = QueryBatch()
-    console = PgBouncerStatus(databases=({"name": "keybuzz", "paused": paused},), state=state)
+    console = PgBouncerStatus(databases=({"name": "keybuzz", "paused": paused},), is_paused=is_paused)
     answers.put("px-1", pooler=console)
     status = answers.status()
     assert [proxy.paused for proxy in status.health.state.proxies] == [True, False]
