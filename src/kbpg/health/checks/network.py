@@ -4,17 +4,11 @@ from collections.abc import Iterable
 
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import CONTAINER_FAULT, Check, Observation
-from kbpg.health.checks.containers import build_preflight_subject
+from kbpg.health.checks.system import observe_preflight
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.services.path_mtu import MTU_ADVICE, find_mtu_problem
-from kbpg.steps.resources.preflight import network as preflight
-
-
-def check_blocked_ports(snapshot: Snapshot) -> Iterable[Observation]:
-    for host in snapshot.connected_hosts:
-        if problem := preflight.check_blocked_ports(build_preflight_subject(snapshot, host)):
-            yield Observation(host.name, problem.text, problem.detail, problem.hint)
+from kbpg.steps.resources.preflight.network import check_blocked_ports
 
 
 def check_path_mtu(snapshot: Snapshot) -> Iterable[Observation]:
@@ -40,7 +34,7 @@ CHECKS = (
         "replication, consensus, HAProxy and backups need these ports; a failover to a node that no proxy can reach "
         "is an outage",
         "open the ports on {host}; docs/firewall.md lists them",
-        check_blocked_ports,
+        observe_preflight(check_blocked_ports),
         explained_by=CONTAINER_FAULT,
     ),
 )
