@@ -39,7 +39,7 @@ from kbpg.steps.resources.patroni import (
     NoUnfinishedRaftRebuild,
     PendingRestart,
 )
-from kbpg.steps.resources.preflight.data import ADOPT_COMMAND, has_unrecorded_data, is_partly_adopted
+from kbpg.steps.resources.preflight.data import has_unrecorded_data, is_partly_adopted
 from kbpg.steps.resources.preflight.resource import Preflight
 from kbpg.steps.resources.preflight.subject import PreflightSubject
 from kbpg.steps.resources.roles import AuthQuery, ManagedRole, NoPasswordsInStatStatements
@@ -170,7 +170,6 @@ def check_unmanaged_containers(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(
                 host,
                 f"container {name} was not started by kbpg",
-                remedy="{kbpg} apply-all",
                 repair=step_repair(
                     STEP_BY_CONTAINER[name],
                     host,
@@ -494,15 +493,12 @@ def check_unfinished_raft_rebuild(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_unmanaged_cluster(snapshot: Snapshot) -> Iterable[Observation]:
     """Report a running cluster for which kbpg has no state files, or whose adoption is incomplete."""
-    adopt = f"{{kbpg}} {ADOPT_COMMAND.partition(' ')[2]}"
     if half := [
         name
         for name in snapshot.connected_db_hosts
         if is_partly_adopted(build_preflight_subject(snapshot, snapshot.inventory.host(name)))
     ]:
-        yield Observation(
-            CLUSTER, f"the cluster is only partly adopted (state file on {', '.join(half)})", remedy=adopt
-        )
+        yield Observation(CLUSTER, f"the cluster is only partly adopted (state file on {', '.join(half)})")
         return
     hosts = [
         name
@@ -519,7 +515,6 @@ def check_unmanaged_cluster(snapshot: Snapshot) -> Iterable[Observation]:
         CLUSTER,
         f"the cluster on {', '.join(hosts)} was not started by kbpg; {what}",
         tuple(lines),
-        adopt,
     )
 
 
