@@ -1,7 +1,6 @@
 """Acceptance checks that use the test table: writes, replication, vector search and read-only endpoints."""
 
 import contextlib
-import json
 import time
 from typing import Any
 
@@ -174,11 +173,11 @@ def check_vector_search(subject: AcceptanceSubject) -> CheckVerdict:
             subject.trial.qualified_name,
             Literal(NEAREST_NEIGHBOUR_COUNT),
         )
-        explained = connection.execute(SQL("explain (format json) {}").format(search)).fetchone()
+        [(explained,)] = connection.execute(SQL("explain (format json) {}").format(search)).fetchall()
         started = time.monotonic()
         rows = connection.execute(search).fetchall()
         took = 1000 * (time.monotonic() - started)
-    plan = _plan_node_names(explained[0] if explained else None)
+    plan = _plan_node_names(explained[0]["Plan"])
     problems = [] if f"Index Scan using {index}" in plan else [f"the index is not used: {' → '.join(plan)}"]
     if not rows or rows[0] != (near[0], 0.0):
         problems.append(f"the nearest neighbour of a stored vector is not that vector: {rows[:1]}")
@@ -217,10 +216,8 @@ def _insert_and_index_vectors(
     return 1000 * took
 
 
-def _plan_node_names(explained: Any) -> list[str]:
+def _plan_node_names(node: dict[str, Any] | None) -> list[str]:
     """Return the node names of a plan, outermost first."""
-    document = json.loads(explained) if isinstance(explained, str) else explained
-    node = (document or [{}])[0].get("Plan")
     names = []
     while node:
         using = f" using {node['Index Name']}" if "Index Name" in node else ""

@@ -103,9 +103,8 @@ class TrialTable:
                 dimensions=SQL(str(VECTOR_DIMENSIONS)),
             )
             connection.execute(create)
-            now = connection.execute(sql.PROBE_MARK + "select now()::text").fetchone()
-            assert now is not None  # noqa: S101
-            connection.execute(SQL("comment on table {} is {}").format(self.qualified_name, Literal(now[0])))
+            [(now,)] = sql.fetch_rows(connection, sql.PROBE_MARK + "select now()::text")
+            connection.execute(SQL("comment on table {} is {}").format(self.qualified_name, Literal(now)))
 
     def _drop(self, connection: psycopg.Connection[Any]) -> None:
         connection.execute(self._drop_table_sql(self.name))
