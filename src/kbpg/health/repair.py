@@ -22,7 +22,6 @@ from kbpg.engine.lock import to_user_error
 from kbpg.engine.model import CLUSTER, CONTROLLER, Runtime, Status, Step
 from kbpg.engine.run import Run
 from kbpg.engine.transport import sql
-from kbpg.engine.transport.host import Writer
 from kbpg.health.check import HOST_FAULT
 from kbpg.health.diagnose import Diagnosis
 from kbpg.health.finding import Action, Finding, Repair, Severity, step_repair
@@ -41,40 +40,11 @@ from kbpg.services.raft import require_no_unfinished_rebuild
 from kbpg.services.templates import sql_identifier
 from kbpg.steps.partial_run import access_check_steps
 
-# --- Starting Docker ---
+# --- Repair actions: each checks the current state first, and raises rather than guess ---
 
 
 DOCKER_START_TIMEOUT = 60.0
 """Seconds for the Docker daemon to respond after it is started."""
-
-
-def start_docker(host: Writer) -> str:
-    """Start the daemon and return a description of what was done. Raises `HostError`, `NotConverged`.
-
-    Raises `Refused` if the host does not use systemd, or if the daemon is running but hung: only a restart would
-    help, and that stops its containers.
-    """
-    name = host.name
-    if not host.run(["sh", "-c", "command -v systemctl && [ -d /run/systemd/system ]"], check=False).ok:
-        raise Refused(
-            f"could not start Docker on {name}: the host does not use systemd",
-            hint=f"start the Docker daemon on {name}; the containers start with it",
-        )
-    if host.run(["systemctl", "is-active", "--quiet", "docker"], check=False).ok:
-        raise Refused(
-            f"Docker on {name} is running but not responding",
-            detail=("restarting Docker restarts its containers, which causes a failover on the primary",),
-            hint=f"check journalctl -u docker first, then run on {name}: systemctl restart docker",
-        )
-    host.run(["systemctl", "start", "docker"])
-    if Poll(DOCKER_START_TIMEOUT, 1).until(lambda: host.run(["docker", "version"], check=False).ok):
-        return f"started Docker on {name}"
-    raise NotConverged(f"timed out after {DOCKER_START_TIMEOUT:g} s waiting for Docker on {name} to start")
-
-
-# --- Repair actions: each checks the current state first, and raises rather than guess ---
-
-
 SELF_RECOVERY_DEADLINE = 10.0
 """Seconds for a replica to recover by itself before its data is replaced: a few Patroni loops."""
 RESUME_STREAMING_TIMEOUT = 30.0
@@ -150,7 +120,24 @@ def _hosts_for_step(runtime: Runtime, repair: Repair) -> frozenset[str]:
 
 
 def _start_docker(bench: RepairContext, repair: Repair) -> str:
-    return start_docker(bench.runtime.hosts[repair.host])
+    """Refuse if the daemon is running but hung: only a restart would help, and that stops its containers."""
+    name = repair.host
+    host = bench.runtime.hosts[name]
+    if not host.run(["sh", "-c", "command -v systemctl && [ -d /run/systemd/system ]"], check=False).ok:
+        raise Refused(
+            f"could not start Docker on {name}: the host does not use systemd",
+            hint=f"start the Docker daemon on {name}; the containers start with it",
+        )
+    if host.run(["systemctl", "is-active", "--quiet", "docker"], check=False).ok:
+        raise Refused(
+            f"Docker on {name} is running but not responding",
+            detail=("restarting Docker restarts its containers, which causes a failover on the primary",),
+            hint=f"check journalctl -u docker first, then run on {name}: systemctl restart docker",
+        )
+    host.run(["systemctl", "start", "docker"])
+    if Poll(DOCKER_START_TIMEOUT, 1).until(lambda: host.run(["docker", "version"], check=False).ok):
+        return f"started Docker on {name}"
+    raise NotConverged(f"timed out after {DOCKER_START_TIMEOUT:g} s waiting for Docker on {name} to start")
 
 
 def _start_container(bench: RepairContext, repair: Repair) -> str:

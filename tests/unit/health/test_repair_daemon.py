@@ -10,7 +10,7 @@ from tests.fakes.fake_host import FakeHost
 from kbpg.common.errors import NotConverged, Refused
 from kbpg.engine.transport.host import Output
 from kbpg.health.finding import Action, Repair
-from kbpg.health.repair import RepairContext, perform_repair, start_docker
+from kbpg.health.repair import RepairContext, perform_repair
 
 NO, YES = Output(1, "", ""), Output(0, "", "")
 
@@ -39,9 +39,13 @@ def host(*, systemd: bool = True, active: bool = False, starts: bool = True) -> 
     return made
 
 
+def start_docker(fake: FakeHost) -> str:
+    context = RepairContext(Mock(hosts={"db-2": fake}), None, ())
+    return perform_repair(context, Repair(Action.START_DOCKER, "db-2", "start"))
+
+
 def test_a_daemon_that_is_down_is_started() -> None:
-    context = RepairContext(Mock(hosts={"db-2": host()}), None, ())
-    assert perform_repair(context, Repair(Action.START_DOCKER, "db-2", "start")) == "started Docker on db-2"
+    assert start_docker(host()) == "started Docker on db-2"
 
 
 @pytest.mark.parametrize(
