@@ -48,7 +48,7 @@ def test_a_process_that_someone_else_has_paused_stays_paused_and_is_reported(poo
         clients.pause()
         clients.wait_briefly()
     assert [each.paused for each in pooler.processes] == [False, True, False]
-    assert read_status(proxy).state["paused"] == "yes"
+    assert read_status(proxy).is_paused
 
 
 def test_a_command_that_fails_on_one_process_reaches_the_others(pooler, proxy):
