@@ -4,7 +4,7 @@ import math
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kbpg.cli.console import Console, Line, Style, align_columns
 from kbpg.common.errors import HostError, WriteOutage
@@ -15,10 +15,8 @@ from kbpg.engine.model import Impact, Stage, StartFailed, Status, Step
 from kbpg.inventory.access_rules import application_needs_pooler
 from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
 from kbpg.services.layout import host_paths
-
-if TYPE_CHECKING:
-    from kbpg.health.production import ProductionGap
-    from kbpg.inventory.admissions import Admission, Selection
+lazy from kbpg.health.production import ProductionGap
+lazy from kbpg.inventory.admissions import Admission, Selection
 
 # --- Grouping outcomes ---
 

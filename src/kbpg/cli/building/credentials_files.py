@@ -4,7 +4,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -27,10 +27,7 @@ from kbpg.engine.needs import NO_SESSION
 from kbpg.engine.options import Options
 from kbpg.inventory.load import load
 lazy from kbpg.credentials.directory import CredentialsDirectory
-lazy from kbpg.credentials.members import clean_name, from_argument, select
-
-if TYPE_CHECKING:
-    from kbpg.credentials.members import Member
+lazy from kbpg.credentials.members import Member, clean_name, from_argument, select
 
 app = command_group()
 replace_ca_app = command_with_subcommands()

@@ -2,7 +2,7 @@
 
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -13,11 +13,9 @@ lazy from kbpg.cli.applying.records import show_diff, show_history
 lazy from kbpg.cli.building.pull import pull_inventory
 lazy from kbpg.inventory.harmful_settings import harmful_settings_warning
 lazy from kbpg.inventory.load import load
+lazy from kbpg.inventory.model import Inventory
 lazy from kbpg.inventory.rules.sites import differences_warning
 lazy from kbpg.inventory.schema import json_schema
-
-if TYPE_CHECKING:
-    from kbpg.inventory.model import Inventory
 
 app = command_group("Validate the inventory, print its schema, and compare it with those that were applied.")
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, cast
+from typing import Annotated, cast
 
 import typer
 
@@ -27,9 +27,7 @@ from kbpg.engine.transport.attached import run_attached, run_in_terminal
 from kbpg.engine.transport.command import STDOUT, Terminal
 from kbpg.operations import attach as client
 from kbpg.services.patroni import NodeFact, primary_from_facts
-
-if TYPE_CHECKING:
-    from kbpg.engine.transport.ssh import SshHost
+lazy from kbpg.engine.transport.ssh import SshHost
 
 PSQL_ON_HOST_NEEDS = Needs(Access.READ, runs_despite={Situation.UPGRADE}, secrets=frozenset())
 """The superuser needs no password on its own host."""

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import typer
 
@@ -29,10 +29,7 @@ from kbpg.health.first_result import read_first_result
 from kbpg.health.promise_queries import StartedProbes, diagnosis_probes
 from kbpg.health.slowness import DIAGNOSIS_DEADLINE
 lazy from kbpg.cli.inspecting import repairs
-lazy from kbpg.health.diagnose import EarlyFindings, diagnose_cluster
-
-if TYPE_CHECKING:
-    from kbpg.health.diagnose import Diagnosis
+lazy from kbpg.health.diagnose import Diagnosis, EarlyFindings, diagnose_cluster
 
 app = command_with_subcommands()
 

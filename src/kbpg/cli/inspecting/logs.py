@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, cast
+from typing import Annotated, cast
 
 import typer
 
@@ -32,9 +32,7 @@ from kbpg.operations.logs.reader import LogReader
 from kbpg.operations.logs.sources import Source, select_sources
 from kbpg.operations.logs.transfer import Transfer
 from kbpg.services.layout import host_paths
-
-if TYPE_CHECKING:
-    from kbpg.engine.transport.ssh import SshHost
+lazy from kbpg.engine.transport.ssh import SshHost
 
 LOGS_NEEDS = Needs(
     Access.DIAGNOSE,

@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 from xml.etree import ElementTree as Tree
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
@@ -14,26 +14,26 @@ from kbpg.cli.report.topology import build_diagrams
 from kbpg.cluster.assessment.state import MemberStatus
 from kbpg.common.secret import mask_json_strings
 from kbpg.common.version import kbpg_version
+from kbpg.engine.facts import Fact
 from kbpg.engine.journal import Redactor
 from kbpg.health.acceptance.check import CheckOutcome
-from kbpg.health.acceptance.subject import HaproxyVersionFact
+from kbpg.health.acceptance.subject import AcceptanceSubject, HaproxyVersionFact
 from kbpg.health.diagnose import run_checks
 from kbpg.health.production import find_production_gaps
 from kbpg.inventory.access_rules import application_needs_pooler
-from kbpg.inventory.prediction import format_prediction, predict_data_loss, predict_recovery_times
+from kbpg.inventory.hosts import Host
+from kbpg.inventory.prediction import (
+    RecoveryPrediction,
+    format_prediction,
+    predict_data_loss,
+    predict_recovery_times,
+)
 from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
 from kbpg.services.layout import HAPROXY, PGBOUNCER
 from kbpg.services.machine import SystemFact
 from kbpg.services.templates import templates_directory
-
-if TYPE_CHECKING:
-    from kbpg.drills.measurements import DrillMeasurement
-    from kbpg.engine.facts import Fact
-    from kbpg.health.acceptance.run import ValidationResult
-    from kbpg.health.acceptance.subject import AcceptanceSubject
-    from kbpg.inventory.hosts import Host
-    from kbpg.inventory.prediction import RecoveryPrediction
-
+lazy from kbpg.drills.measurements import DrillMeasurement
+lazy from kbpg.health.acceptance.run import ValidationResult
 
 # --- Topology ---
 

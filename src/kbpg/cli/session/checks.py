@@ -4,7 +4,6 @@ Outdated files are checked in `outdated_files.py`, and a capability checks its o
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from kbpg.cli.session.files import require_client_certificate, require_complete_credentials
 from kbpg.cluster.records.keeper import Records
@@ -17,6 +16,7 @@ from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.gather import gather
 from kbpg.engine.model import CONTROLLER
 from kbpg.engine.needs import Effect, Needs, Situation
+from kbpg.engine.options import Options
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import CLIENT
 from kbpg.services.consensus_record import (
@@ -26,9 +26,6 @@ from kbpg.services.consensus_record import (
     with_installed_store,
 )
 lazy from kbpg.services.installed_certificates import certificate_facts, missed_replacement_error
-
-if TYPE_CHECKING:
-    from kbpg.engine.options import Options
 
 
 def check_declared(options: Options, needs: Needs) -> None:

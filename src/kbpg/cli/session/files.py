@@ -1,7 +1,6 @@
 """Read the inventory, the credentials and the certificates on the controller."""
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from kbpg.common.errors import CredentialsError
 from kbpg.credentials import rotation
@@ -14,14 +13,12 @@ from kbpg.credentials.file import (
 from kbpg.credentials.file import load as load_credentials
 from kbpg.credentials.model import ExtraSecrets, generate
 from kbpg.engine.context import Context, Scope, TransactionPolicy
+from kbpg.engine.options import Options
 from kbpg.engine.transport.trust import Trust
 from kbpg.inventory.load import load
 from kbpg.inventory.types import CLIENT
 lazy from kbpg.credentials.certificates.loading import pki_for_inventory
 lazy from kbpg.credentials.external_services import load_etcd_certificates
-
-if TYPE_CHECKING:
-    from kbpg.engine.options import Options
 
 
 def read_context(

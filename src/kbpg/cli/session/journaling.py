@@ -2,13 +2,10 @@
 
 import contextlib
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from kbpg.engine.journal import CommandWatcher, Journal, Redactor, run_metadata
+from kbpg.engine.options import Options
 from kbpg.engine.transport.settings import Recorder
-
-if TYPE_CHECKING:
-    from kbpg.engine.options import Options
 
 
 @contextlib.contextmanager

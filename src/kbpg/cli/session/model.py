@@ -2,11 +2,11 @@
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from kbpg.cluster.records.keeper import Records
 from kbpg.common.errors import HostError
 from kbpg.common.prompts import YesNoPrompt
+from kbpg.common.secret import Secret
 from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.engine.context import Context
 from kbpg.engine.facts import FactStore
@@ -14,9 +14,6 @@ from kbpg.engine.journal import CommandWatcher
 from kbpg.engine.lock import HostLocks
 from kbpg.engine.transport.host import Writer
 from kbpg.engine.transport.settings import Recorder
-
-if TYPE_CHECKING:
-    from kbpg.common.secret import Secret
 
 
 @dataclass

@@ -10,7 +10,6 @@ import socket
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from kbpg.cli.session import checks
 from kbpg.cli.session.files import read_context
@@ -30,6 +29,7 @@ from kbpg.cluster.records.keeper import Records, applied_facts
 from kbpg.cluster.workflow import OpeningSession, UnfinishedWork, Workflow
 from kbpg.common.errors import HostError
 from kbpg.common.local import current_username
+from kbpg.common.parallel import Task
 from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.credentials.file import load as load_credentials
 from kbpg.credentials.gitignore import ignore_credentials
@@ -41,6 +41,7 @@ from kbpg.engine.journal import Redactor
 from kbpg.engine.lock import HostLocks, underlying_connection_error
 from kbpg.engine.model import CONTROLLER
 from kbpg.engine.needs import Access, Effect, Needs, Situation
+from kbpg.engine.options import Options
 from kbpg.engine.preparation import NO_PREPARATION, Preparation
 from kbpg.engine.transport.connect import Logins, connect_all, raise_if_unreachable
 from kbpg.engine.transport.controller import LocalHost
@@ -52,11 +53,7 @@ from kbpg.services.serving import serving_context
 from kbpg.services.state_file import UPGRADE_STATE
 lazy from kbpg.cli.session.client_effects import confirm_effects_on_clients
 lazy from kbpg.cli.session.lost_hosts import without_lost_hosts
-
-if TYPE_CHECKING:
-    from kbpg.common.parallel import Task
-    from kbpg.engine.options import Options
-    from kbpg.engine.transport.ssh import SshHost
+lazy from kbpg.engine.transport.ssh import SshHost
 
 
 @contextlib.contextmanager

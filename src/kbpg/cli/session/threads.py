@@ -4,14 +4,11 @@ import contextlib
 import importlib
 import signal
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from kbpg.common.parallel import Task, run_in_background, signal_handler
 from kbpg.engine.context import Context
 from kbpg.engine.preparation import Preparation
-
-if TYPE_CHECKING:
-    from kbpg.engine.transport.ssh import SshHost
+lazy from kbpg.engine.transport.ssh import SshHost
 
 
 def start_preload_thread(preparation: Preparation, context: Context) -> Task[None]:
