@@ -80,10 +80,11 @@ _STATUSES_WORST_FIRST = (
 )
 
 
-def format_plan(report: Report, unmet: Sequence[ResourceOutcome] = ()) -> list[Line]:
+def format_plan(report: Report) -> list[Line]:
     """Return a plan: the changes by step and host, then a summary line."""
     lines: list[Line] = []
-    differing = [outcome for outcome in report.outcomes_with_status(*CHANGE_STATUSES) if outcome not in unmet]
+    unmet = report.outcomes_with_status(Status.FAILED)
+    differing = report.outcomes_with_status(*CHANGE_STATUSES)
     for label in dict.fromkeys(outcome.step.label for outcome in (*unmet, *differing)):
         lines.append(Line(label, Style.TITLE))
         for outcomes, show in ((unmet, _format_unmet_requirement), (differing, _format_planned_change)):
@@ -91,7 +92,7 @@ def format_plan(report: Report, unmet: Sequence[ResourceOutcome] = ()) -> list[L
         lines.append(Line())
     notes = [_format_note(text) for text in notes_of_unchanged_resources(report)]
     notes += format_admissions(report.admissions)
-    return [*lines, *notes, *([Line()] if notes else []), format_plan_summary(report, unmet)]
+    return [*lines, *notes, *([Line()] if notes else []), format_plan_summary(report)]
 
 
 def format_admissions(admissions: Iterable[Admission]) -> list[Line]:
@@ -127,9 +128,10 @@ def notes_of_unchanged_resources(report: Report) -> list[str]:
     return [text for outcome in report.outcomes_with_status(Status.OK) for text in outcome.lines]
 
 
-def format_plan_summary(report: Report, unmet: Sequence[ResourceOutcome] = ()) -> Line:
-    certain = [outcome for outcome in report.outcomes_with_status(Status.DIFFERS) if outcome not in unmet]
-    unknown = [outcome for outcome in report.outcomes_with_status(Status.UNKNOWN) if outcome not in unmet]
+def format_plan_summary(report: Report) -> Line:
+    unmet = report.outcomes_with_status(Status.FAILED)
+    certain = report.outcomes_with_status(Status.DIFFERS)
+    unknown = report.outcomes_with_status(Status.UNKNOWN)
     parts = []
     if unmet:
         parts.append(f"{format_count(len(unmet), 'requirement')} not met, apply would stop before any change")
@@ -338,13 +340,13 @@ def format_skipped_hosts(unreachable: Mapping[str, HostError]) -> list[Line]:
 # --- JSON output; the keys are stable and documented in docs/json.md ---
 
 
-def plan_to_json(report: Report, unmet: Sequence[ResourceOutcome]) -> dict[str, Any]:
-    changes = [outcome for outcome in report.outcomes_with_status(*CHANGE_STATUSES) if outcome not in unmet]
+def plan_to_json(report: Report) -> dict[str, Any]:
+    changes = report.outcomes_with_status(*CHANGE_STATUSES)
     return {
         "impact": str(max((outcome.impact for outcome in changes), default=Impact.NONE)),
         "ok": len(report.outcomes_with_status(Status.OK)),
         "changes": outcomes_to_json(changes),
-        "unmet": outcomes_to_json(unmet),
+        "unmet": outcomes_to_json(report.outcomes_with_status(Status.FAILED)),
         "notes": notes_of_unchanged_resources(report),
         "admits": list(map(_admission_to_json, report.admissions)),
     }

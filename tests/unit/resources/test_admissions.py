@@ -268,7 +268,7 @@ def test_the_list_needs_no_primary_and_is_empty_for_empty_hosts():
 def test_plan_shows_the_list_as_text_and_json():
     found = compared(cluster({"access": {"databases": ["shop"]}}), cluster({}))
     report = Report([ResourceOutcome.from_comparison(step(), found, found.status)])
-    (entry,) = [each for each in plan_to_json(report, [])["admits"] if each["hosts"] == "proxies"]
+    (entry,) = [each for each in plan_to_json(report)["admits"] if each["hosts"] == "proxies"]
     assert f"newly admitted: {entry.pop('text')}" in [line.text for line in format_plan(report)]
     assert entry == {
         "roles": ["ann"],

@@ -635,4 +635,4 @@ def test_plan_without_changes_still_shows_notes() -> None:
     shown = [line.text for line in output.format_plan(report)]
     assert shown[0] == "note: database old is not in the inventory; kbpg neither manages nor drops it"
     assert shown[-1] == "plan: no changes, 1 ok"
-    assert plan_to_json(report, [])["notes"] == [shown[0].removeprefix("note: ")]
+    assert plan_to_json(report)["notes"] == [shown[0].removeprefix("note: ")]

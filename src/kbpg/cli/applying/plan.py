@@ -14,7 +14,7 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.session import Session
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.common.errors import Exit
-from kbpg.engine.compare import Report, ResourceOutcome
+from kbpg.engine.compare import Report
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CONTROLLER, Impact, Runtime, Status, Step
@@ -46,23 +46,19 @@ class Planned:
     """These were printed while the hosts were being read."""
 
     @property
-    def unmet(self) -> Sequence[ResourceOutcome]:
-        return self.report.outcomes_with_status(Status.FAILED)
-
-    @property
     def exit_code(self) -> Exit:
-        if self.unmet:
+        if self.report.has_failures:
             return Exit.FAILED
         return Exit.DIFFERS if self.report.outcomes_with_status(*output.CHANGE_STATUSES) else Exit.OK
 
     def to_json(self) -> dict[str, Any]:
-        document = output.plan_to_json(self.report, self.unmet)
+        document = output.plan_to_json(self.report)
         return {**document, "notes": [*self.warnings, *document["notes"]]}
 
     def to_lines(self, options: Options) -> list[Line]:
         if not options.verbose and output.is_first_installation(self.report, self.context):
             return output.format_first_installation_plan(self.report)
-        return output.format_plan(self.report, self.unmet)
+        return output.format_plan(self.report)
 
 
 class _PlanPreparation(StepPreparation):
