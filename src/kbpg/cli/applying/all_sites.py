@@ -69,11 +69,6 @@ class AllSites:
         """Return the other site, whatever its state."""
         return self.targets[1] if self.is_pair else None
 
-    def mask(self, text: str) -> str:
-        for target in self.targets:
-            text = target.options.mask_secrets(text)
-        return text
-
     def announce(self, target: Target, doing: str | None = None) -> None:
         if self.is_pair:
             self.console.stop_spinner()
@@ -197,13 +192,11 @@ class AllSites:
 def open_all_sites(options: Options, *, alone: bool = False) -> Iterator[AllSites]:
     """Find out which site is the source, and which can be changed. `alone` leaves out the other site."""
     own = Target(load(options.inventory_path), options)
-    if alone or own.inventory.peer is None:
-        with Console.from_options(options) as console:
+    with Console.from_options(options) as console, ExitStack() as stack:
+        if alone or own.inventory.peer is None:
             yield AllSites([own], own, console)
-        return
-    other = Target(own.inventory.peer, peer_options(options, own.inventory.peer))
-    with ExitStack() as stack:
-        console = stack.enter_context(Console.from_options(options))
+            return
+        other = Target(own.inventory.peer, peer_options(options, own.inventory.peer))
         console.show_spinner("connecting to both sites")
         own = connect_site(own, console, stack)
         try:

@@ -98,7 +98,7 @@ def add_app_command(
         if options.json:
             about = {"name": name, "inventory": str(options.inventory_path), "written": edit.has_changes}
             document = sites.to_json(change, {site: about | each.to_json() for site, each in results.items()})
-            shown = mask_json_strings(document, sites.mask) | {"format": form, "uri": text}
+            shown = mask_json_strings(document, options.mask_secrets) | {"format": form, "uri": text}
             print_unmasked(json.dumps(shown, indent=2, ensure_ascii=False))
         elif text is not None:
             print_unmasked(text)
