@@ -6,7 +6,6 @@ Outdated files are checked in `outdated_files.py`, and a capability checks its o
 from collections.abc import Callable
 
 from kbpg.cli.session.files import require_client_certificate, require_complete_credentials
-from kbpg.cluster.records.keeper import Records
 from kbpg.cluster.workflow import OpeningSession, SessionHooks, UnfinishedWork
 from kbpg.common.errors import Refused
 from kbpg.common.local import format_kbpg_command
@@ -94,11 +93,6 @@ def check_consensus_store(context: Context, facts: Facts, needs: Needs, warn: Ca
             f"is on {record.store}; if no primary emerges, run {command}, or "
             "kbpg consensus rebuild if a quorum is lost"
         )
-
-
-def check_protection(installed: Context, records: Records | None, needs: Needs) -> None:
-    if records and needs.is_refused_by(Situation.UNCONFIRMED_CHANGE):
-        records.confirm_guarded(records.guarded_changes(installed))
 
 
 def check_upgrade(serving: OpeningSession, needs: Needs) -> None:

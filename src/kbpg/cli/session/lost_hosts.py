@@ -6,9 +6,6 @@ from dataclasses import replace
 from kbpg.cluster.workflow import OpeningSession
 from kbpg.common.errors import HostError
 from kbpg.engine.context import Scope
-from kbpg.engine.facts import Facts, FactStore
-from kbpg.engine.gather import gather
-from kbpg.engine.model import CONTROLLER
 from kbpg.engine.transport.connect import raise_if_unreachable
 from kbpg.services.installed_certificates import certificate_facts, empty_hosts
 
@@ -24,9 +21,8 @@ def without_lost_hosts(opening: OpeningSession, unreachable: Mapping[str, HostEr
     options = " ".join(f"--without {name}" for name in required)
     raise_if_unreachable(required, frozenset(), lambda: [f"if it is lost, continue with {options}"])
 
-    known = FactStore()
-    gather(opening.hosts, known, certificate_facts(context))
-    empty = empty_hosts(context, Facts(known, CONTROLLER))
+    facts = opening.make_runtime().refresh_facts(certificate_facts(context))
+    empty = empty_hosts(context, facts)
     remaining = {name: host for name, host in opening.hosts.items() if name not in empty}
     lost = frozenset((*unreachable, *empty))
     if not (lost and remaining):

@@ -127,8 +127,8 @@ def open_session(
 
         facts = Facts(known, CONTROLLER)
         installed = _installed_context(opening, needs, facts, redactor)
-        checks.check_protection(installed, records, needs)
         if records and needs.is_refused_by(Situation.UNCONFIRMED_CHANGE):
+            records.confirm_guarded(records.guarded_changes(installed))
             confirm_effects_on_clients(replace(opening, context=installed), records, talk.ask)
         serving = _handle_operations_in_progress(
             opening, needs, installed, facts, files.unfinished, interrupted
