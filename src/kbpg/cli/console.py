@@ -14,7 +14,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
@@ -175,11 +175,10 @@ def to_plain_text(lines: Iterable[Line]) -> str:
     return "".join(f"{line.text.rstrip()}\n" for line in lines)
 
 
-class Console:
+class Console(AbstractContextManager["Console"]):
     """Prints a command's output. Use it as a context manager, which stops the spinner on exit.
 
-    `mask` hides secrets in all output. `color` allows colour on streams that are terminals. `terminal` enables the
-    spinner (default: whether standard error is a terminal).
+    `mask` hides secrets in all output. `color` allows colour on streams that are terminals.
     """
 
     def __init__(
@@ -190,14 +189,13 @@ class Console:
         as_json: bool = False,
         out: TextIO | None = None,
         err: TextIO | None = None,
-        terminal: bool | None = None,
     ) -> None:
         self._mask = mask
         self._as_json = as_json
         self._out, self._err = out or sys.stdout, err or sys.stderr
         dumb = os.environ.get("TERM") == "dumb"
         self._color = color and not dumb and not os.environ.get("NO_COLOR")
-        self._terminal = (self._err.isatty() if terminal is None else terminal) and not dumb
+        self._terminal = self._err.isatty() and not dumb
         self._rich: dict[int, RichConsole] = {}
         self._live: Live | None = None
         self._doing = ""
@@ -208,9 +206,6 @@ class Console:
     @classmethod
     def from_options(cls, options: Options) -> Console:
         return cls(mask=options.mask_secrets, color=options.color, as_json=options.json)
-
-    def __enter__(self) -> Console:
-        return self
 
     def __exit__(self, *exc: object) -> None:
         self.stop_spinner()

@@ -29,7 +29,7 @@ FINDING = Finding(
 
 def guide(err: io.StringIO, *, terminal: bool = True, **how: Any) -> ConsoleRepairPrompter:
     options = Options(capabilities=CAPABILITIES, **how)
-    console = Console(mask=options.mask_secrets, err=err, out=io.StringIO(), terminal=False)
+    console = Console(mask=options.mask_secrets, err=err, out=io.StringIO())
     return ConsoleRepairPrompter(console, options, terminal=terminal)
 
 

@@ -4,6 +4,7 @@ import json
 import re
 import sys
 from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
 from datetime import datetime
 
 from kbpg.cli.console import Console, Line, Style
@@ -27,7 +28,7 @@ _SUMMARY_LENGTH = 80
 _INDENT = "    "
 
 
-class LogPrinter:
+class LogPrinter(AbstractContextManager["LogPrinter"]):
     def __init__(
         self, options: Options, sources: Sequence[Source], *, has_columns: bool, shows_all: bool
     ) -> None:
@@ -38,9 +39,6 @@ class LogPrinter:
         self._has_columns = has_columns
         self._host_width = max(len(source.host) for source in sources)
         self._console = Console(mask=str, color=options.color)  # `Entry.masked_text` has masked the text
-
-    def __enter__(self) -> LogPrinter:
-        return self
 
     def __exit__(self, *exc: object) -> None:
         self._print_summaries(self._repeats.take_finished())
