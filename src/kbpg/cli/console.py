@@ -402,6 +402,16 @@ def set_up_standard_streams() -> None:
         sys.__stdout__ = sys.stdout  # type: ignore[misc]
 
 
+@contextmanager
+def until_pipe_closes() -> Iterator[None]:
+    """Treat a reader that closed the pipe, as `head` does, as a normal exit."""
+    try:
+        yield
+    except BrokenPipeError:
+        # The interpreter's flush at exit must not fail
+        sys.stdout = Path(os.devnull).open("w")  # noqa: SIM115
+
+
 def flush_stdout() -> int:
     """Flush standard output. Return 1 if that fails, otherwise 0."""
     try:

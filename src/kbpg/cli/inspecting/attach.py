@@ -1,16 +1,13 @@
 """`kbpg psql`: attach the user's terminal or pipe to a process on a host."""
 
-import os
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Annotated, cast
 
 import typer
 
-from kbpg.cli.console import Console
+from kbpg.cli.console import Console, until_pipe_closes
 from kbpg.cli.declarations import declares
 from kbpg.cli.inspecting.psql_interrupt import PsqlInterrupt
 from kbpg.cli.inspecting.status import STATUS_CONNECT_DEADLINE
@@ -34,16 +31,6 @@ PSQL_ON_HOST_NEEDS = Needs(Access.READ, runs_despite={Situation.UPGRADE}, secret
 PSQL_NEEDS = PSQL_ON_HOST_NEEDS.also_despite(Situation.UNREACHABLE_HOST).with_deadline(
     STATUS_CONNECT_DEADLINE
 )
-
-
-@contextmanager
-def until_pipe_closes() -> Iterator[None]:
-    """Treat a reader that closed the pipe, as `head` does, as a normal exit."""
-    try:
-        yield
-    except BrokenPipeError:
-        # The interpreter's flush at exit must not fail
-        sys.stdout = Path(os.devnull).open("w")  # noqa: SIM115
 
 
 def _find_primary(session: Session) -> str:

@@ -3,16 +3,15 @@
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import Annotated, cast
 
 import typer
 
-from kbpg.cli.console import Console
+from kbpg.cli.console import Console, until_pipe_closes
 from kbpg.cli.declarations import declares
-from kbpg.cli.inspecting.attach import until_pipe_closes
 from kbpg.cli.inspecting.log_output import LogPrinter
 from kbpg.cli.options import command_group, split_host_names
 from kbpg.cli.session import Session, read_context
@@ -123,16 +122,6 @@ def _open_readers(
         )
 
 
-@contextmanager
-def _until_interrupted(*, is_following: bool) -> Iterator[None]:
-    """Ctrl-C is the normal way to stop following."""
-    try:
-        yield
-    except KeyboardInterrupt:
-        if not is_following:
-            raise
-
-
 app = command_group()
 
 
@@ -208,7 +197,7 @@ def logs(
     names_one_log = bool(hosts and services) and len(sources) == 1
 
     with (
-        _until_interrupted(is_following=follow),
+        suppress(KeyboardInterrupt) if follow else nullcontext(),  # the normal way to stop following
         until_pipe_closes(),
         Console.from_options(options) as console,
         _open_readers(options, console, sources, entry_filter) as readers,

@@ -15,7 +15,7 @@ from typing import Annotated, Any
 
 import typer
 
-from kbpg.cli.console import Console, Line, live_screen
+from kbpg.cli.console import Console, Line, live_screen, until_pipe_closes
 from kbpg.cli.declarations import declares
 from kbpg.cli.inspecting.status_screen import format_status_screen, labelled_summary_lines, status_to_json
 from kbpg.cli.options import command_group
@@ -99,11 +99,16 @@ def status(
     Exit code 0: there is a primary, or --watch was stopped; 1: there is none, or none responded in time.
     """
 
-    if serve is None:
-        raise typer.Exit(show_status(ctx.obj, every=watch, page=page))
-    if page or ctx.obj.json:
+    if serve is not None and (page or ctx.obj.json):
         raise UsageError(f"--serve cannot be combined with {'--html' if page else '--json'}")
-    raise typer.Exit(serve_status(ctx.obj, serve, watch or WATCH_SECONDS))
+    if page:
+        prepare_report_directory(page.parent)
+    if serve is not None:
+        serve_status(ctx.obj, serve, watch or WATCH_SECONDS)
+    elif watch is not None:
+        _watch_status(ctx.obj, watch, page)
+    else:
+        raise typer.Exit(_show_status_once(ctx.obj, page))
 
 
 STATUS_CONNECT_DEADLINE = ConnectDeadline(2.5)
@@ -133,40 +138,17 @@ def _open_status_session(
             yield console, session
 
 
-def show_status(options: Options, *, every: float | None = None, page: Path | None = None) -> int:
-    """Show the cluster and return the exit code: 0 if a primary accepts writes, otherwise 1.
-
-    With `every`, refresh at that interval in seconds until Ctrl-C, and return 0. `page` is an HTML file to write.
-    """
-    if page:
-        prepare_report_directory(page.parent)
-    deadline = STATUS_CONNECT_DEADLINE
-    if every is None:  # --watch reconnects in the background
-        deadline = replace(deadline, slow_login=STATUS_TIMEOUTS.silence)
-    try:
-        with _open_status_session(options, "status", deadline) as (console, session):
-            for path, mode in session.context.pki.exposed.items():
-                warning_printer(console)(f"{describe_insecure_mode(path, mode)}; kbpg diagnose shows the fix")
-            console.show_spinner("reading the hosts")
-            if every is None:
-                return _show_status_once(console, session, options, page)
-            _watch_status(console, session, options, every, page)
-    except KeyboardInterrupt:
-        if every is None:
-            raise
-    except BrokenPipeError:
-        if every is None:
-            raise
-        # The reader has closed the pipe; the interpreter's flush at exit must not fail
-        sys.stdout = Path(os.devnull).open("w")  # noqa: SIM115
-    return int(Exit.OK)
+@contextmanager
+def _open_screen_session(options: Options, deadline: ConnectDeadline) -> Iterator[tuple[Console, Session]]:
+    with _open_status_session(options, "status", deadline) as (console, session):
+        for path, mode in session.context.pki.exposed.items():
+            warning_printer(console)(f"{describe_insecure_mode(path, mode)}; kbpg diagnose shows the fix")
+        console.show_spinner("reading the hosts")
+        yield console, session
 
 
-def serve_status(options: Options, port: int, every: float) -> int:
-    """Serve the page until Ctrl-C, and return 0.
-
-    The hosts are queried on each request, but at most once in `every` seconds.
-    """
+def serve_status(options: Options, port: int, every: float) -> None:
+    """Serve the page until Ctrl-C. The hosts are queried on each request, but at most once in `every` seconds."""
     turn = threading.Lock()
     status: ClusterStatus | None = None
     collected_at = 0.0
@@ -192,7 +174,6 @@ def serve_status(options: Options, port: int, every: float) -> int:
             lambda address: console.print_result([Line(f"{address} (Ctrl-C to stop)")]),
             sections.names,
         )
-    return int(Exit.OK)
 
 
 def _reconnecting_hosts(
@@ -237,27 +218,34 @@ def _collect_status_with_full_timeout(session: Session, options: Options) -> Clu
         return _collect(session, hosts, lost, deadline=timeout)
 
 
-def _show_status_once(console: Console, session: Session, options: Options, page: Path | None) -> int:
-    status = _collect(session, session.hosts, session.unreachable)
-    inventory = session.context.inventory
-    if status.health.verdict is ClusterVerdict.UNKNOWN and not all(
-        map(inventory.has_explicit_connect_timeout, inventory.hosts)
-    ):
-        console.show_spinner("waiting for slow hosts")
-        status = _collect_status_with_full_timeout(session, options)
-    if page:
-        _write_page(page, _render_page(status, (), options))
-    console.report(status_to_json(status), format_status_screen(status))
-    if page:
-        _add_sections_to_page(page, status, session, options)
+def _show_status_once(options: Options, page: Path | None) -> int:
+    deadline = replace(STATUS_CONNECT_DEADLINE, slow_login=STATUS_TIMEOUTS.silence)
+    with _open_screen_session(options, deadline) as (console, session):
+        status = _collect(session, session.hosts, session.unreachable)
+        inventory = session.context.inventory
+        if status.health.verdict is ClusterVerdict.UNKNOWN and not all(
+            map(inventory.has_explicit_connect_timeout, inventory.hosts)
+        ):
+            console.show_spinner("waiting for slow hosts")
+            status = _collect_status_with_full_timeout(session, options)
+        if page:
+            _write_page(page, _render_page(status, (), options))
+        console.report(status_to_json(status), format_status_screen(status))
+        if page:
+            _add_sections_to_page(page, status, session, options)
     return int(Exit.OK if status.health.state.is_serving else Exit.FAILED)
 
 
-def _watch_status(
-    console: Console, session: Session, options: Options, every: float, page: Path | None
-) -> None:
-    sections = PageSections(session.context)
-    with _reconnecting_hosts(session, options) as links, _open_status_printer(console, options) as show:
+def _watch_status(options: Options, every: float, page: Path | None) -> None:
+    """Refresh every `every` seconds until Ctrl-C. Slow hosts are connected in the background."""
+    with (
+        contextlib.suppress(KeyboardInterrupt),
+        until_pipe_closes(),
+        _open_screen_session(options, STATUS_CONNECT_DEADLINE) as (console, session),
+        _reconnecting_hosts(session, options) as links,
+        _open_status_printer(console, options) as show,
+    ):
+        sections = PageSections(session.context)
         for _ in periodically(lambda: every):
             connected, lost = links.connected_and_lost_hosts()
             status = _collect(session, connected, lost)
