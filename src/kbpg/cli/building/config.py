@@ -21,6 +21,7 @@ from kbpg.cli.session_setup import (
     confirm_switchover,
     open_command,
     open_session_with_spinner,
+    runtime_for_session,
 )
 from kbpg.cluster.session_rule import require_short_transactions
 from kbpg.common.errors import Exit, NotConverged, Refused
@@ -28,7 +29,6 @@ from kbpg.common.secret import Secret
 from kbpg.credentials.certificate_store import require_saved_to_disk
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.context import Context
-from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Impact, Status
 from kbpg.engine.needs import READ_REACHABLE_HOSTS, Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
@@ -241,9 +241,7 @@ class _SettingsUpdate:
         self._progress = StepPrinter(console)
         self._old = session.context
         self._new = replace(session.context, inventory=inventory)
-        self.runtime = make_cluster_runtime(
-            self._new, session.hosts, session.controller, self._progress.report_progress
-        )
+        self.runtime = runtime_for_session(replace(session, context=self._new), console)
         self._steps = config.steps_for_settings(requested) if requested else ()
         self._raising = (standby_first.raise_limits_step(limits),) if limits else ()
         self._trials: Mapping[str, ValueValidation] = {}

@@ -16,7 +16,7 @@ from kbpg.cli.applying.apply import connect_and_apply
 from kbpg.cli.applying.apply_all_sites import run_at_each_site
 from kbpg.cli.applying.apply_run import Applied, ApplyRequest
 from kbpg.cli.building import credentials_files
-from kbpg.cli.console import Console, Line, Style, print_unmasked, require_confirmation
+from kbpg.cli.console import Console, Line, Style, print_stderr, print_unmasked, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import WithoutLostHostOption, command_group
 from kbpg.cli.output import StepPrinter, format_skipped_hosts
@@ -217,20 +217,15 @@ def _load_credentials_file(ctx: typer.Context) -> ParsedCredentialsFile:
 
 
 def _print_file_warnings(found: ParsedCredentialsFile) -> None:
-    if rotation.pending_file_path(found.path).exists():
-        typer.echo(
-            f"{found.path}: a rotation is unfinished; the new passwords are in "
-            f"{rotation.pending_file_path(found.path)}",
-            err=True,
-        )
+    if (pending := rotation.pending_file_path(found.path)).exists():
+        print_stderr(f"{found.path}: a rotation is unfinished; the new passwords are in {pending}")
     if storage.has_members(found.path.parent) and (plain := storage.plain_path(found.path)).exists():
-        typer.echo(f"{plain}: not encrypted; run kbpg credentials encrypt", err=True)
+        print_stderr(f"{plain}: not encrypted; run kbpg credentials encrypt")
     if found.missing_names:
-        typer.echo(f"{found.path}: kbpg step 00 will add {', '.join(found.missing_names)}", err=True)
+        print_stderr(f"{found.path}: kbpg step 00 will add {', '.join(found.missing_names)}")
     if found.is_accessible_to_others:
-        typer.echo(
-            f"{found.path}: mode {found.mode:04o} gives other users access; kbpg step 00 sets it to 0600",
-            err=True,
+        print_stderr(
+            f"{found.path}: mode {found.mode:04o} gives other users access; kbpg step 00 sets it to 0600"
         )
 
 

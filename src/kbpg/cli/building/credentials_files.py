@@ -235,17 +235,13 @@ def _report(
     console = Console.from_options(options)
     team = directory.members()
     warnings = [*warnings, *(directory.warnings() if team else ())]
-    if options.json:
-        console.print_json(
-            {
-                "directory": str(directory.path),
-                "members": [asdict(member) for member in team],
-                "changed": [str(file) for file in changed],
-                "warnings": warnings,
-                "next": todo,
-            }
-        )
-        return
+    document = {
+        "directory": str(directory.path),
+        "members": [asdict(member) for member in team],
+        "changed": [str(file) for file in changed],
+        "warnings": warnings,
+        "next": todo,
+    }
     lines = [Line(f"wrote {file}", Style.GOOD) for file in changed]
     width = max((len(member.name) for member in team), default=0)
     lines += [Line(f"{member.name or '-':<{width}}  {member.key}") for member in team]
@@ -258,5 +254,6 @@ def _report(
         lines += [Line(f"  {number}. {text}") for number, text in enumerate(todo, 1)]
     if team and changed:
         lines.append(Line(f"next: commit {directory.path}", Style.HINT))
-    console.print_result(lines)
-    console.log(Line(f"warning: {text}", Style.WARNING) for text in warnings)
+    console.report(document, lines)
+    if not options.json:
+        console.log(Line(f"warning: {text}", Style.WARNING) for text in warnings)

@@ -56,8 +56,7 @@ def diagnose(ctx: typer.Context) -> None:
             found,
         ):
             diagnosis = found.filter_by_hosts(options.limit) if options.limit else found
-        kbpg = found.snapshot.kbpg_command if found.snapshot else "kbpg"
-        console.report(diagnosis_to_json(diagnosis, session.unreachable), format_diagnosis(diagnosis, kbpg))
+        console.report(diagnosis_to_json(diagnosis, session.unreachable), format_diagnosis(diagnosis))
     raise typer.Exit(int(diagnosis.exit_code))
 
 
@@ -76,11 +75,10 @@ def repair(ctx: typer.Context) -> None:
             console.show_spinner("reading the hosts")
             guide = repairs.ConsoleRepairPrompter(console, options, terminal=terminal)
             diagnosis, attempts = repairs.create_repair_loop(session, options, console, guide).run()
-        kbpg = diagnosis.snapshot.kbpg_command if diagnosis.snapshot else "kbpg"
         document = diagnosis_to_json(diagnosis, session.unreachable)
         document["repairs"] = [attempt.to_json() for attempt in attempts]
         summary = repairs.format_repair_summary(attempts, terminal or options.yes)
-        console.report(document, [*format_diagnosis(diagnosis, kbpg), *summary])
+        console.report(document, [*format_diagnosis(diagnosis), *summary])
     raise typer.Exit(int(diagnosis.exit_code))
 
 
@@ -144,8 +142,9 @@ def diagnosis_to_json(diagnosis: Diagnosis, unreachable: Mapping[str, HostError]
     return {**diagnosis.to_json(), "unreachable": lost}
 
 
-def format_diagnosis(diagnosis: Diagnosis, kbpg: str = "kbpg") -> list[Line]:
-    """Return the findings as a tree, most severe first, and a summary. `kbpg` is the command prefix for hints."""
+def format_diagnosis(diagnosis: Diagnosis) -> list[Line]:
+    """Return the findings as a tree, most severe first, and a summary."""
+    kbpg = diagnosis.snapshot.kbpg_command if diagnosis.snapshot else "kbpg"
     lines: list[Line] = []
     for severity in sorted(Severity, reverse=True):
         mine = [finding for finding in diagnosis.findings if finding.severity is severity]

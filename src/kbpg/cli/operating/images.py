@@ -14,9 +14,10 @@ from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.session import Session, read_context
+from kbpg.cli.session.journaling import open_journal
 from kbpg.cli.session_setup import open_command
 from kbpg.engine.compare import Report
-from kbpg.engine.journal import Journal, Redactor, run_metadata
+from kbpg.engine.journal import Redactor
 from kbpg.engine.model import Runtime
 from kbpg.engine.needs import ANY_SITE, NO_SESSION, Access, Effect, Needs, Situation
 from kbpg.engine.options import Options
@@ -175,12 +176,10 @@ def save(ctx: typer.Context, file: File) -> None:
     """Build the inventory's images on this machine and write them to FILE. No host is contacted."""
     options: Options = ctx.obj
     context, _ = read_context(options)
-    about = run_metadata(options.words, options.inventory_path)
     with (
         Console.from_options(options) as console,
-        Journal(options.journal_directory, "images save", Redactor.from_context(context), about) as journal,
+        open_journal(options, "images save", Redactor.from_context(context), None) as journal,
     ):
-        options.run.journals.append(journal)
         console.show_spinner(f"saving the images to {file}")
         architecture = image_bundle.save(context, LocalHost(journal), file, console.log_line)
         size = file.stat().st_size

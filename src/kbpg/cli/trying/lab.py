@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from kbpg.cli.console import print_stderr
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.common.errors import KbpgError
@@ -25,10 +26,6 @@ Directory = Annotated[
     Path, typer.Option("--dir", metavar="DIR", help="The lab's directory.", file_okay=False)
 ]
 DEFAULT_DIRECTORY = Path(".lab")
-
-
-def _print_progress(line: str) -> None:
-    typer.echo(line, err=True)
 
 
 @app.command()
@@ -64,8 +61,8 @@ def up(
 ) -> None:
     """Start five hosts as containers and write an inventory for them."""
     if standby:
-        commands = (f"kbpg -i {each} apply-all" for each in add_standby_site(directory, _print_progress))
-        _print_progress(f"the second site is up; try: {' && '.join(commands)}")
+        commands = (f"kbpg -i {each} apply-all" for each in add_standby_site(directory, print_stderr))
+        print_stderr(f"the second site is up; try: {' && '.join(commands)}")
         return
     requested = parse_subnet(subnet) if subnet else None
     chosen = profile_named(profile) if profile else None
@@ -75,24 +72,24 @@ def up(
         major=postgresql,
         consensus=consensus,
         profile=chosen,
-        report=_print_progress,
+        report=print_stderr,
     )
     kept = lab.major_version_of(directory)
     if postgresql and postgresql != kept:
-        _print_progress(
+        print_stderr(
             f"the lab keeps PostgreSQL {kept}, and now has the image for {postgresql}; "
             f"try: kbpg -i {inventory} upgrade check --to {postgresql}"
         )
     else:
-        _print_progress(f"the lab is up; try: kbpg -i {inventory} apply-all")
+        print_stderr(f"the lab is up; try: kbpg -i {inventory} apply-all")
 
 
 @app.command()
 @declares(NO_SESSION)
 def down(directory: Directory = DEFAULT_DIRECTORY) -> None:
     """Remove the hosts with all their data, and the inventory."""
-    lab.down(directory, report=_print_progress)
-    _print_progress("the lab is down")
+    lab.down(directory, report=print_stderr)
+    print_stderr("the lab is down")
 
 
 @app.command()
