@@ -60,6 +60,15 @@ WithoutLostHostOption = Annotated[
 # --- --host ---
 
 
+HostsOption = Annotated[
+    list[str] | None, typer.Option("--host", metavar="HOST[,HOST]", help="Only these hosts; may be repeated.")
+]
+DbHostsOption = Annotated[
+    list[str] | None,
+    typer.Option("--host", metavar="HOST[,HOST]", help="Only these db hosts; may be repeated."),
+]
+
+
 def split_host_names(values: Sequence[str] | None) -> list[str]:
     """Return the names in all `--host` options. An empty one is kept, so that it does not select every host."""
     return [name.strip() for value in values or () for name in value.split(",")]

@@ -13,7 +13,7 @@ import typer
 from kbpg.cli.console import Console, until_pipe_closes
 from kbpg.cli.declarations import declares
 from kbpg.cli.inspecting.log_output import LogPrinter
-from kbpg.cli.options import command_group, split_host_names
+from kbpg.cli.options import HostsOption, command_group, split_host_names
 from kbpg.cli.session import Session, read_context
 from kbpg.cli.session_setup import open_session_with_spinner, warning_printer
 from kbpg.common.errors import KbpgError, UsageError
@@ -137,10 +137,7 @@ def logs(
         ),
     ] = None,
     *,
-    hosts: Annotated[
-        list[str] | None,
-        typer.Option("--host", metavar="HOST[,HOST]", help="Only these hosts; may be repeated."),
-    ] = None,
+    hosts: HostsOption = None,
     since: Annotated[str | None, typer.Option("--since", metavar="TIME", help=TIME_HELP)] = None,
     until: Annotated[
         str | None, typer.Option("--until", metavar="TIME", help="The end of the range.")

@@ -8,7 +8,7 @@ import typer
 
 from kbpg.cli.console import Line, Style
 from kbpg.cli.declarations import declares
-from kbpg.cli.options import command_group, split_host_names
+from kbpg.cli.options import DbHostsOption, command_group, split_host_names
 from kbpg.cli.session_setup import (
     confirm_switchover,
     open_command,
@@ -37,10 +37,7 @@ MOVE_NEEDS = Needs(
 def move_data(
     ctx: typer.Context,
     to: Annotated[str, typer.Option("--to", metavar="PATH", help="The mount point of the new volume.")],
-    host: Annotated[
-        list[str] | None,
-        typer.Option("--host", metavar="HOST[,HOST]", help="Only these db hosts; may be repeated."),
-    ] = None,
+    host: DbHostsOption = None,
 ) -> None:
     """Move the data to another volume, one node at a time: replicas, then the primary after a switchover.
 

@@ -11,6 +11,7 @@ import typer
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import (
+    DbHostsOption,
     IgnoreUnfinishedOption,
     command_group,
     command_with_subcommands,
@@ -455,10 +456,7 @@ def reconnect(ctx: typer.Context) -> None:
 @declares(SWITCHOVER_NEEDS)
 def restart(
     ctx: typer.Context,
-    host: Annotated[
-        list[str] | None,
-        typer.Option("--host", metavar="HOST[,HOST]", help="Only these db hosts; may be repeated."),
-    ] = None,
+    host: DbHostsOption = None,
     pending: Annotated[bool, typer.Option("--pending", help="Only nodes with a pending restart.")] = False,
     without: WithoutProxyOption = None,
 ) -> None:

@@ -8,7 +8,7 @@ import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
-from kbpg.cli.options import command_group, split_host_names
+from kbpg.cli.options import HostsOption, command_group, split_host_names
 from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, runtime_for_session
 from kbpg.cluster.session_rule import require_short_transactions
 from kbpg.common.errors import KbpgError
@@ -33,10 +33,7 @@ REBOOT_NEEDS = Needs(
 @declares(REBOOT_NEEDS)
 def reboot(
     ctx: typer.Context,
-    host: Annotated[
-        list[str] | None,
-        typer.Option("--host", metavar="HOST[,HOST]", help="Only these hosts; may be repeated."),
-    ] = None,
+    host: HostsOption = None,
     upgrade_packages: Annotated[
         bool, typer.Option("--upgrade-packages", help="Run apt-get upgrade on each host before its reboot.")
     ] = False,
