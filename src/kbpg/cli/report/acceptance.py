@@ -209,52 +209,35 @@ _INVALID_XML_CHARACTERS = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000
 
 def render_junit(document: Document) -> str:
     """Render the report with a test suite per group and a test case per check; the evidence is its output."""
-    checks = document["checks"]
-    suites = Tree.Element("testsuites", {"name": "kbpg validate", **_junit_count_attributes(checks)})
-    for group in dict.fromkeys(check["group"] for check in checks):
-        mine = [check for check in checks if check["group"] == group]
-        about = {"name": group, "timestamp": document["started"].rstrip("Z")}
-        suite = Tree.SubElement(suites, "testsuite", {**about, **_junit_count_attributes(mine)})
-        for check in mine:
-            name = f"kbpg.validate.{document['cluster']}.{group}"
-            case = Tree.SubElement(
-                suite,
-                "testcase",
-                classname=name,
-                name=check["title"],
-                time=f"{check['seconds']:.3f}",
-            )
-            evidence = "\n".join(check["evidence"])
-            if check["outcome"] == "failed":
-                failure = Tree.SubElement(case, "failure", message=check["summary"], type="NotAccepted")
-                failure.text = evidence
-            elif check["outcome"] == "skipped":
-                Tree.SubElement(case, "skipped", message=check["summary"])
-            else:
-                Tree.SubElement(case, "system-out").text = f"{check['summary']}\n{evidence}"
-    return _serialize_xml(suites)
+    cases = [{**check, "started": document["started"]} for check in document["checks"]]
+    return _render_test_suites("validate", document["cluster"], cases, _add_check_result)
+
+
+def _add_check_result(case: Tree.Element, check: Document) -> None:
+    evidence = "\n".join(check["evidence"])
+    if check["outcome"] == "failed":
+        Tree.SubElement(case, "failure", message=check["summary"], type="NotAccepted").text = evidence
+    elif check["outcome"] == "skipped":
+        Tree.SubElement(case, "skipped", message=check["summary"])
+    else:
+        Tree.SubElement(case, "system-out").text = f"{check['summary']}\n{evidence}"
 
 
 def render_drill_junit(document: Document) -> str:
     """Render drills with a test suite per drill and a test case per run; its problems are the failure text."""
-    cases = [{**drill, "outcome": "passed" if drill["passed"] else "failed"} for drill in document["drills"]]
-    suites = Tree.Element("testsuites", {"name": "kbpg drill", **_junit_count_attributes(cases)})
-    for name in dict.fromkeys(each["name"] for each in cases):
-        mine = [each for each in cases if each["name"] == name]
-        about = {"name": name, "timestamp": mine[0]["started"].rstrip("Z")}
-        suite = Tree.SubElement(suites, "testsuite", {**about, **_junit_count_attributes(mine)})
-        for drill in mine:
-            _add_drill_testcase(
-                suite,
-                f"kbpg.drill.{document['cluster']}.{name}",
-                drill,
-            )
-    return _serialize_xml(suites)
+    cases = [
+        {
+            **drill,
+            "group": drill["name"],
+            "title": f"{drill['title']}, run {drill['run']} of {drill['of']}",
+            "outcome": "passed" if drill["passed"] else "failed",
+        }
+        for drill in document["drills"]
+    ]
+    return _render_test_suites("drill", document["cluster"], cases, _add_drill_result)
 
 
-def _add_drill_testcase(suite: Tree.Element, classname: str, drill: Document) -> None:
-    name = f"{drill['title']}, run {drill['run']} of {drill['of']}"
-    case = Tree.SubElement(suite, "testcase", classname=classname, name=name, time=f"{drill['seconds']:.3f}")
+def _add_drill_result(case: Tree.Element, drill: Document) -> None:
     happened = "\n".join(f"{event['at']:.1f} s {event['text']}" for event in drill["events"])
     if not drill["passed"]:
         problems = drill["problems"]
@@ -263,7 +246,17 @@ def _add_drill_testcase(suite: Tree.Element, classname: str, drill: Document) ->
     Tree.SubElement(case, "system-out").text = happened
 
 
-def _serialize_xml(suites: Tree.Element) -> str:
+def _render_test_suites(
+    command: str, cluster: str, cases: list[Document], add_result: Callable[[Tree.Element, Document], None]
+) -> str:
+    suites = Tree.Element("testsuites", {"name": f"kbpg {command}", **_junit_count_attributes(cases)})
+    for group in dict.fromkeys(case["group"] for case in cases):
+        mine = [case for case in cases if case["group"] == group]
+        about = {"name": group, "timestamp": mine[0]["started"].rstrip("Z")}
+        suite = Tree.SubElement(suites, "testsuite", {**about, **_junit_count_attributes(mine)})
+        for case in mine:
+            names = {"classname": f"kbpg.{command}.{cluster}.{group}", "name": case["title"]}
+            add_result(Tree.SubElement(suite, "testcase", names, time=f"{case['seconds']:.3f}"), case)
     Tree.indent(suites)
     text = _INVALID_XML_CHARACTERS.sub("\ufffd", Tree.tostring(suites, encoding="unicode"))
     return f'<?xml version="1.0" encoding="UTF-8"?>\n{text}\n'

@@ -58,14 +58,14 @@ class TopologyDiagram:
     height: float
     entry: str
     entry_x: float
-    entry_y: float
-    entry_width: float
     cards: tuple[HostCard, ...]
     lines: tuple[ConnectionLine, ...]
     description: str
     nowhere: str
     nowhere_x: float
     nowhere_y: float
+    entry_y: float = MARGIN
+    entry_width: float = CARD_WIDTH
 
 
 def build_diagrams(topology: dict[str, Any]) -> dict[str, TopologyDiagram]:
@@ -105,8 +105,6 @@ def build_wide_diagram(topology: dict[str, Any]) -> TopologyDiagram:
         node_y + CARD_HEIGHT + (REPLICATION_ARC_HEIGHT if leaders and len(downs) > 1 else 0) + MARGIN,
         _entry_box_label(topology),
         middle - CARD_WIDTH / 2,
-        MARGIN,
-        CARD_WIDTH,
         (*ups, *downs),
         tuple(lines),
         describe_topology(topology),
@@ -140,8 +138,6 @@ def build_narrow_diagram(topology: dict[str, Any]) -> TopologyDiagram:
         node_y + len(nodes) * step - 10 + MARGIN,
         _entry_box_label(topology),
         x,
-        MARGIN,
-        CARD_WIDTH,
         (*ups, *downs),
         tuple(lines),
         describe_topology(topology),
