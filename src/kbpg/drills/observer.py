@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 import psycopg
+from psycopg.sql import SQL, Composed
 
 from kbpg.cluster import consensus_members
 from kbpg.cluster.assessment import rules
@@ -24,7 +25,7 @@ from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import CLUSTER, Runtime
 from kbpg.engine.options import Options
-from kbpg.engine.transport import rest
+from kbpg.engine.transport import rest, sql
 from kbpg.engine.transport.host import Writer
 from kbpg.engine.transport.options import ConnectDeadline
 from kbpg.engine.transport.reconnecting import ReconnectingHosts, connect_one
@@ -85,6 +86,10 @@ class DrillCluster:
 
     def first_proxy(self) -> str:
         return self.context.proxy_names[0]
+
+    def execute_on_primary(self, login: sql.Login, *statements: SQL | Composed) -> None:
+        """Raises `KbpgError`."""
+        self.links.call_on_host(self.current_primary(), lambda host: sql.execute(host, login, *statements))
 
     def whole_cluster_target(self) -> str:
         """Return "", the target of a drill that affects the whole cluster."""

@@ -372,19 +372,13 @@ def _reopen_connections(drill_cluster: DrillCluster) -> None:
 def recreate_drill_database(drill_cluster: DrillCluster) -> None:
     """Raises `KbpgError`."""
     statements = database.recreate_database(drill_cluster.context.credentials.app_user)
-    login = drill_cluster.context.superuser_login()
-    drill_cluster.links.call_on_host(
-        drill_cluster.current_primary(), lambda host: sql.execute(host, login, *statements)
-    )
+    drill_cluster.execute_on_primary(drill_cluster.context.superuser_login(), *statements)
 
 
 def recreate_drill_table(drill_cluster: DrillCluster) -> None:
     """Create the empty table that clients write to. Raises `KbpgError`."""
     statements = database.recreate_table(drill_cluster.context.credentials.app_user)
-    login = database.superuser_login(drill_cluster.context)
-    drill_cluster.links.call_on_host(
-        drill_cluster.current_primary(), lambda host: sql.execute(host, login, *statements)
-    )
+    drill_cluster.execute_on_primary(database.superuser_login(drill_cluster.context), *statements)
 
 
 def _connect_bypassing_proxies(

@@ -25,7 +25,6 @@ from kbpg.drills.observer import DrillCluster, reconnecting_host_links
 from kbpg.engine.capability import Capabilities, HookKind, Hooks
 from kbpg.engine.context import Context
 from kbpg.engine.options import Options
-from kbpg.engine.transport import sql
 from kbpg.engine.transport.controller import LocalHost
 from kbpg.engine.transport.host import Writer
 from kbpg.inventory.types import DRILL_DATABASE
@@ -151,11 +150,9 @@ def _return_to_original_disk(drill_cluster: DrillCluster, name: str) -> None:
 
 def _drop_drill_database(drill_cluster: DrillCluster, _: str) -> None:
     """Drop the drill database on the primary, terminating its sessions."""
-    primary = drill_cluster.current_primary()
-    login = drill_cluster.context.superuser_login()
     drop = SQL("drop database if exists {} with (force)").format(Identifier(DRILL_DATABASE))
     try:
-        drill_cluster.links.call_on_host(primary, lambda host: sql.execute(host, login, drop))
+        drill_cluster.execute_on_primary(drill_cluster.context.superuser_login(), drop)
     except HostError as error:
         raise KbpgError(f"could not drop database {DRILL_DATABASE}: {error}") from error
 
@@ -254,15 +251,12 @@ def read_state_file(state: Path, capabilities: Capabilities) -> UndoPlan | None:
 def hold_drill_lock(state: Path) -> Iterator[None]:
     """Hold the lock that marks a drill of this inventory as running. Raises `LockHeld` if one already is."""
     state.mkdir(parents=True, exist_ok=True, mode=0o700)
-    descriptor = os.open(state / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
+    with os.fdopen(os.open(state / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), "rb") as file:
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise LockHeld("another drill is running on this cluster", hint="wait for it to finish") from None
         yield
-    finally:
-        os.close(descriptor)
 
 
 def read_interrupted_drill(state: Path, capabilities: Capabilities) -> UndoPlan | None:

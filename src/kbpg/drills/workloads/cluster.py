@@ -3,7 +3,7 @@
 from typing import Any
 
 import psycopg
-from psycopg.sql import SQL, Composed, Identifier
+from psycopg.sql import SQL, Identifier
 
 from kbpg.common.errors import HostError, NotConverged, Refused
 from kbpg.common.meter import format_bytes
@@ -54,8 +54,8 @@ def create_objects(drill_cluster: DrillCluster) -> None:
     """Create pgvector and the report's table in the drill database, and wait until the replicas have them."""
     table = Identifier("public", REPORT_TABLE)
     user = Identifier(drill_cluster.context.credentials.app_user)
-    _execute_on_primary(
-        drill_cluster,
+    drill_cluster.execute_on_primary(
+        database.superuser_login(drill_cluster.context),
         SQL("create extension vector schema public"),
         SQL("create table {} {}").format(table, numbered_rows(REPORT_ROWS)),
         SQL("alter table {} owner to {}").format(table, user),
@@ -66,8 +66,8 @@ def create_objects(drill_cluster: DrillCluster) -> None:
 
 def drop_objects(drill_cluster: DrillCluster) -> None:
     """Undo `create_objects`, and wait until the replicas have caught up."""
-    _execute_on_primary(
-        drill_cluster,
+    drill_cluster.execute_on_primary(
+        database.superuser_login(drill_cluster.context),
         SQL("drop extension vector"),
         SQL("drop table {}").format(Identifier("public", REPORT_TABLE)),
     )
@@ -93,13 +93,6 @@ def _await_replay(drill_cluster: DrillCluster) -> None:
     raise NotConverged(
         f"timed out after {REPLAY_TIMEOUT:g} s waiting for {', '.join(behind)} to replay WAL",
         hint="kbpg diagnose",
-    )
-
-
-def _execute_on_primary(drill_cluster: DrillCluster, *statements: SQL | Composed) -> None:
-    login = database.superuser_login(drill_cluster.context)
-    drill_cluster.links.call_on_host(
-        drill_cluster.current_primary(), lambda host: sql.execute(host, login, *statements)
     )
 
 
