@@ -7,7 +7,6 @@ from kbpg.common.errors import KbpgError
 from kbpg.drills.soak import checks, cluster
 from kbpg.drills.soak.state import Soak
 from kbpg.engine.transport.host import Writer
-from kbpg.inventory.model import Inventory
 from kbpg.operations.data_copy import remove_copier
 from kbpg.services.layout import host_paths
 
@@ -27,10 +26,6 @@ for copy in "$data".old-* "${2%/}"/kbpg-data-* "${3%/}"/kbpg-data-*; do
   [ "$copy" -ef "$data" ] || rm -rf "$copy"
 done
 """
-
-
-def skip_reason(inventory: Inventory, lab: bool) -> str:
-    return "" if lab else "it needs a spare volume on each db host"
 
 
 def move_to_other_volume(soak: Soak, random: Random) -> str:

@@ -10,7 +10,7 @@ from kbpg.credentials import storage
 from kbpg.drills import host_faults, stalls
 from kbpg.drills.hooks import DrillHooks, with_additions
 from kbpg.drills.soak import cluster, data_moves, inventory_changes, outdated_files, overlaps, workloads
-from kbpg.drills.soak.state import Event, Soak
+from kbpg.drills.soak.state import Event, Soak, only_in_lab
 from kbpg.drills.undo import BOOT_TIMEOUT
 from kbpg.drills.workloads.impact import Impact
 from kbpg.engine.capability import Capabilities
@@ -120,10 +120,6 @@ def _skip_reason_without_power_control(inventory: Inventory, lab: bool) -> str:
     return "" if configured else "the inventory does not set drills.power_off and drills.power_on"
 
 
-def _skip_reason_outside_a_lab(inventory: Inventory, lab: bool) -> str:
-    return "" if lab else "it would replace the images that kbpg images rollback returns to"
-
-
 def _skip_reason_with_external_certificates(inventory: Inventory, lab: bool) -> str:
     return "kbpg does not issue this cluster's certificates" if inventory.user_certificates_path else ""
 
@@ -200,7 +196,7 @@ CORE_EVENTS = (
     Event.without_faults(
         "image-update",
         inventory_changes.replace_images_and_back,
-        _skip_reason_outside_a_lab,
+        only_in_lab("it would replace the images that kbpg images rollback returns to"),
         impact=Impact.RECONNECT,
     ),
     Event.without_faults(
@@ -212,13 +208,13 @@ CORE_EVENTS = (
     Event.without_faults(
         "shrink-and-grow",
         inventory_changes.shrink_and_grow,
-        inventory_changes.skip_reason_for_shrinking,
+        only_in_lab("it would leave the cluster without replicas"),
         impact=Impact.SESSIONS,
     ),
     Event.without_faults(
         "access-rule",
         inventory_changes.add_and_remove_access_rule,
-        inventory_changes.skip_reason_for_access_rule,
+        only_in_lab("it could reject the application's own clients"),
     ),
     Event.without_faults(
         "outdated-files",
@@ -230,7 +226,10 @@ CORE_EVENTS = (
     Event.without_faults("workloads", workloads.run_one_round, workloads.skip_reason),
     Event.without_faults("ca-replacement", _replace_ca, _skip_reason_for_ca_replacement),
     Event.without_faults(
-        "move-data", data_moves.move_to_other_volume, data_moves.skip_reason, impact=Impact.SESSIONS
+        "move-data",
+        data_moves.move_to_other_volume,
+        only_in_lab("it needs a spare volume on each db host"),
+        impact=Impact.SESSIONS,
     ),
     *OVERLAP_EVENTS,
 )

@@ -60,18 +60,10 @@ def add_and_remove_access_rule(soak: Soak, random: Random) -> str:
     return f"for {name}, and back"
 
 
-def skip_reason_for_access_rule(inventory: Inventory, lab: bool) -> str:
-    return "" if lab else "it could reject the application's own clients"
-
-
 def skip_reason_for_migration(inventory: Inventory, lab: bool) -> str:
     if inventory.topology.replica_only:
         return "the cluster has replica-only hosts"
     return "" if lab else "it would need the ports and images of the other consensus store"
-
-
-def skip_reason_for_shrinking(inventory: Inventory, lab: bool) -> str:
-    return "" if lab else "it would leave the cluster without replicas"
 
 
 def _apply_and_revert(soak: Soak, change: Callable[[Any], object]) -> None:

@@ -71,6 +71,10 @@ def _never_skip(inventory: Inventory, lab: bool) -> str:
     return ""
 
 
+def only_in_lab(reason: str) -> SkipReason:
+    return lambda inventory, lab: "" if lab else reason
+
+
 def skip_reason_without_logical_wal(inventory: Inventory) -> str:
     logical = inventory.postgresql.parameters.get("wal_level") == "logical"
     return "" if logical else "the inventory does not set wal_level: logical"
