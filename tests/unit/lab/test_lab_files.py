@@ -7,6 +7,7 @@ import paramiko
 import pytest
 import yaml
 
+from kbpg.common.local import replace_file
 from kbpg.drills.lab.docker import assign_host_addresses
 from kbpg.drills.lab.images import BuildSettings
 from kbpg.drills.lab.lab import (
@@ -15,7 +16,6 @@ from kbpg.drills.lab.lab import (
     render_inventory,
     render_known_hosts,
     ssh_arguments,
-    write_file_atomically,
 )
 from kbpg.inventory import template
 from kbpg.inventory.consensus import NewConsensus
@@ -112,7 +112,7 @@ def test_file_is_replaced_atomically_with_its_mode(tmp_path: Path) -> None:
     target = tmp_path / "known_hosts"
     target.write_text("old")
     target.chmod(0o644)
-    write_file_atomically(target, "new", mode=0o600)
+    replace_file(target, b"new", mode=0o600)
     assert target.read_text() == "new"
     assert target.stat().st_mode & 0o777 == 0o600
     assert [file.name for file in tmp_path.iterdir()] == ["known_hosts"]

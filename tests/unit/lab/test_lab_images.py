@@ -13,16 +13,17 @@ from kbpg.drills.lab import images, standin, standin_postgresql
 from kbpg.drills.lab.docker import assign_host_addresses
 from kbpg.drills.lab.images import PYTHON, STAND_IN_BUILDERS
 from kbpg.drills.lab.lab import render_inventory
-from kbpg.drills.lab.standin import DEBIAN, LABEL, lab_templates_directory, stand_in_name
+from kbpg.drills.lab.standin import DEBIAN, lab_templates_directory, stand_in_name
 from kbpg.drills.lab.standin_postgresql import AVX_512, PG16_14, RECIPE_LABEL, X86_64, pgvector_tag
 from kbpg.inventory.consensus import NewConsensus
 from kbpg.inventory.load import parse
 from kbpg.inventory.services import BaseImages
+from kbpg.services.docker import LABEL_STAND_IN
 from kbpg.services.templates import render
 
 PUBLIC = (DEBIAN, PYTHON, PG16_14.tag)
 STAND_INS = tuple(map(stand_in_name, PUBLIC))
-CURRENT = {LABEL: "1", RECIPE_LABEL: PG16_14.digest}
+CURRENT = {LABEL_STAND_IN: "1", RECIPE_LABEL: PG16_14.digest}
 RATE_LIMIT = "toomanyrequests: You have reached your pull rate limit"
 
 
@@ -43,7 +44,7 @@ class Daemon:
             self.labels[words[1]] = self.labels[words[0]]
         if command == "rmi":
             del self.labels[words[0]]
-        return "\n".join(name for name, labels in self.labels.items() if LABEL in (labels or {}))
+        return "\n".join(name for name, labels in self.labels.items() if LABEL_STAND_IN in (labels or {}))
 
     def pull(self, name):
         if name not in self.pullable:
@@ -110,11 +111,11 @@ def test_the_stand_ins_of_an_earlier_release_are_renamed_and_not_rebuilt(daemon)
 @pytest.mark.parametrize(
     ("name", "labels", "is_rebuilt"),
     [
-        (STAND_INS[2], {LABEL: "1"}, True),
-        (STAND_INS[2], {LABEL: "1", RECIPE_LABEL: "earlier"}, True),
+        (STAND_INS[2], {LABEL_STAND_IN: "1"}, True),
+        (STAND_INS[2], {LABEL_STAND_IN: "1", RECIPE_LABEL: "earlier"}, True),
         (STAND_INS[2], CURRENT, False),
         (PUBLIC[2], None, False),
-        (PUBLIC[2], {LABEL: "1"}, False),
+        (PUBLIC[2], {LABEL_STAND_IN: "1"}, False),
     ],
     ids=["no recipe", "earlier recipe", "current", "public image", "lab of an earlier release"],
 )
@@ -141,7 +142,7 @@ def test_an_upgrade_finds_the_stand_in_of_the_new_version():
     [
         (16, X86_64 | AVX_512, None, False, "0.8.7"),
         (16, X86_64, None, False, "0.8.6"),
-        (16, X86_64, {LABEL: "1"}, False, "0.8.6"),
+        (16, X86_64, {LABEL_STAND_IN: "1"}, False, "0.8.6"),
         (16, X86_64, {}, False, "0.8.7"),
         (16, {"aarch64"}, None, True, "0.8.7"),
         (17, X86_64 | AVX_512, None, False, "0.8.6"),

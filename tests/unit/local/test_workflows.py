@@ -9,9 +9,9 @@ import pytest
 import yaml
 
 from kbpg.drills.lab.profiles import PROFILES
-from kbpg.drills.lab.standin import LABEL as STAND_IN
 from kbpg.inventory.load import parse
 from kbpg.inventory.template import Answers, NamedAddress, render_inventory
+from kbpg.services.docker import LABEL_STAND_IN as STAND_IN
 
 ROOT = Path(__file__).parents[3]
 WORKFLOWS = {path.stem: yaml.safe_load(path.read_text()) for path in ROOT.glob(".github/workflows/*.yml")}

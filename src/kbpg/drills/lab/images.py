@@ -23,7 +23,6 @@ from kbpg.drills.lab.standin import (
     run_command,
     stand_in_name,
 )
-from kbpg.drills.lab.standin import LABEL as STAND_IN
 from kbpg.drills.lab.standin_postgresql import (
     CURRENT_PGVECTOR,
     MAJORS,
@@ -37,6 +36,7 @@ from kbpg.drills.lab.standin_postgresql import (
 from kbpg.inventory.consensus import STORE_PROFILES
 from kbpg.inventory.majors import NEW_CLUSTER_MAJOR, NEW_CLUSTER_PYTHON
 from kbpg.inventory.services import Versions
+from kbpg.services.docker import LABEL_STAND_IN as STAND_IN
 from kbpg.services.templates import templates_directory
 
 # --- Build settings for this machine ---

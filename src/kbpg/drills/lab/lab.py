@@ -1,6 +1,5 @@
 """Start, remove and inspect the lab: five disposable hosts, each a container with sshd and its own Docker daemon."""
 
-import os
 import shutil
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -14,6 +13,7 @@ lazy from cryptography.hazmat.primitives import serialization
 lazy from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from kbpg.common.errors import KbpgError, Refused, UsageError
+from kbpg.common.local import replace_file
 from kbpg.common.parallel import awaited_pool, parallel_map
 from kbpg.common.wait import Poll
 from kbpg.credentials.gitignore import ignore_secret
@@ -69,7 +69,6 @@ STANDBY_INVENTORY = f"standby/{INVENTORY}"
 
 def ensure_ssh_key(directory: Path) -> str:
     """Create the lab's key pair if it is missing, and return the public key's line."""
-    # Imported here: it takes 0.1 s, and `lab status` does not need it.
     private, public = directory / SSH_KEY_FILE, directory / f"{SSH_KEY_FILE}.pub"
     if not (private.exists() and public.exists()):
         key = Ed25519PrivateKey.generate()
@@ -80,8 +79,8 @@ def ensure_ssh_key(directory: Path) -> str:
             serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
         )
         ignore_secret(private)
-        write_file_atomically(private, pem.decode(), mode=0o600)
-        write_file_atomically(public, f"{line.decode()} {LAB_KEY_COMMENT}\n", mode=0o644)
+        replace_file(private, pem, mode=0o600)
+        replace_file(public, f"{line.decode()} {LAB_KEY_COMMENT}\n".encode(), mode=0o644)
     return public.read_text().strip()
 
 
@@ -117,14 +116,6 @@ def render_inventory(
         major=major,
         python=NEW_CLUSTER_PYTHON,
     )
-
-
-def write_file_atomically(path: Path, text: str, mode: int) -> None:
-    fresh = path.with_name(f".{path.name}.{os.getpid()}")
-    descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
-    with os.fdopen(descriptor, "w") as file:
-        file.write(text)
-    fresh.replace(path)
 
 
 def remove_inventory_and_credentials(directory: Path) -> None:
@@ -230,13 +221,12 @@ def up(
         keys = dict(
             zip((host.address for host in placed), pool.map(_wait_for_ssh_host_key, placed), strict=True)
         )
-    write_file_atomically(directory / KNOWN_HOSTS, render_known_hosts(keys), mode=0o600)
+    replace_file(directory / KNOWN_HOSTS, render_known_hosts(keys).encode(), mode=0o600)
     if not keeps_inventory:
         store = consensus or NewConsensus.ETCD
         text = render_inventory(placed, settings.result(), major, store, profile, pgvector)
-        write_file_atomically(directory / INVENTORY, text, mode=0o644)
-        return directory / INVENTORY
-    if consensus:
+        replace_file(directory / INVENTORY, text.encode(), mode=0o644)
+    elif consensus:
         prepare_edit(
             directory / INVENTORY, lambda text: set_value(text, ("consensus",), consensus.value)
         ).write()

@@ -8,6 +8,7 @@ from typing import Any
 import yaml
 
 from kbpg.common.errors import UsageError
+from kbpg.common.local import replace_file
 from kbpg.drills.lab import lab
 from kbpg.drills.lab.images import Report
 from kbpg.inventory.document import parse_yaml
@@ -40,9 +41,9 @@ def write_inventories(source: Inventory, hosts: HostNames, addresses: dict[str, 
     second = source.directory / lab.STANDBY_INVENTORY
     settings = _standby_settings(source, hosts, addresses)
     second.parent.mkdir(exist_ok=True)
-    lab.write_file_atomically(second, yaml.safe_dump(settings, sort_keys=False), mode=0o644)
+    replace_file(second, yaml.safe_dump(settings, sort_keys=False).encode(), mode=0o644)
     text = f"{source.path.read_text().rstrip()}\nsite:\n  name: first\n  peer: {lab.STANDBY_INVENTORY}\n"
-    lab.write_file_atomically(source.path, text, mode=0o644)
+    replace_file(source.path, text.encode(), mode=0o644)
 
 
 def _standby_settings(source: Inventory, hosts: HostNames, addresses: dict[str, str]) -> dict[str, Any]:

@@ -21,7 +21,6 @@ from kbpg.services.docker import LABEL_STAND_IN
 # --- Tools ---
 
 
-LABEL = LABEL_STAND_IN
 DEBIAN = "debian:trixie-slim"
 
 
@@ -46,7 +45,10 @@ def copy_dockerfile(dockerfile: Path, context: Path) -> Path:
 
 def stand_in_labels(packages: dict[str, str]) -> dict[str, str]:
     """Return a stand-in's image labels: the stand-in marker, and the version of each package in it."""
-    return {LABEL: "1", **{f"{LABEL}.{name}": version for name, version in packages.items()}}
+    return {
+        LABEL_STAND_IN: "1",
+        **{f"{LABEL_STAND_IN}.{name}": version for name, version in packages.items()},
+    }
 
 
 def run_command(command: Sequence[str], *, timeout: float = 300) -> str:
@@ -70,18 +72,14 @@ def run_command(command: Sequence[str], *, timeout: float = 300) -> str:
     return done.stdout
 
 
-def require_tools(*names: str) -> None:
-    """Check that these programs are installed; as root on Debian, install missing ones from same-named packages."""
-    missing = [name for name in names if not shutil.which(name)]
-    if not missing:
-        return
-    if os.geteuid() == 0 and shutil.which("apt-get"):
+def require_tool(name: str) -> None:
+    """Check that the program is installed; as root on Debian, install it from the package of that name."""
+    if not shutil.which(name) and os.geteuid() == 0 and shutil.which("apt-get"):
         run_command(["apt-get", "update", "-qq"])
-        run_command(["apt-get", "install", "-y", "-qq", "--no-install-recommends", *missing], timeout=600)
-        missing = [name for name in names if not shutil.which(name)]
-    if missing:
+        run_command(["apt-get", "install", "-y", "-qq", "--no-install-recommends", name], timeout=600)
+    if not shutil.which(name):
         raise KbpgError(
-            f"building stand-ins for the public base images requires {', '.join(missing)}",
+            f"building stand-ins for the public base images requires {name}",
             hint="install what is missing, or pull the base images on a machine that can reach a registry",
         )
 
@@ -114,7 +112,7 @@ EXCLUDED_PATHS = ("doc/*", "man/*", "info/*", "locale/*", "groff/*", "lintian/*"
 
 def build_debian_image(tag: str) -> None:
     """Build `tag` with mmdebstrap, from the Debian archive that this machine's tools are configured for."""
-    require_tools("mmdebstrap")
+    require_tool("mmdebstrap")
     with TemporaryDirectory(prefix="kbpg-standin-") as scratch:
         root = Path(scratch) / "root.tar"
         run_command(mmdebstrap_arguments(root))
@@ -158,7 +156,7 @@ def python_tag(version: str) -> str:
 
 def build_python_image(tag: str, version: str) -> None:
     """Build `tag` from the first CPython of that version with a prefix of its own on this machine."""
-    require_tools("patchelf")
+    require_tool("patchelf")
     release, prefix = find_python(version)
     with TemporaryDirectory(prefix="kbpg-standin-") as scratch:
         copy_python(prefix, version, Path(scratch) / "python")
