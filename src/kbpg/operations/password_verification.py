@@ -48,11 +48,7 @@ WORKERS = 16
 _CONSOLE = "show version"
 
 PasswordTest = Callable[[Secret], bool]
-"""Returns whether a password is accepted. Raises `LoginInconclusive` if it is neither accepted nor rejected."""
-
-
-class LoginInconclusive(Exception):
-    """A login attempt did not show whether the password is correct."""
+"""Returns whether a password is accepted. Raises `NotKnown` or `HostError` if the attempt is inconclusive."""
 
 
 @dataclass(frozen=True)
@@ -121,8 +117,8 @@ def _await_login_result(endpoint: LoginEndpoint, password: Secret, ends: float, 
             if endpoint.accepts(password) is expected:
                 return ""
             why = f"{which} is {'rejected' if expected else 'still accepted'}"
-        except LoginInconclusive as reason:
-            why = f"could not test {which}: {reason}"
+        except (NotKnown, HostError) as error:
+            why = f"could not test {which}: {error.reason}"
     return why
 
 
@@ -208,13 +204,9 @@ def _endpoints_for_password(runtime: Runtime, name: str) -> Iterator[LoginEndpoi
                 partial(_rest_api_accepts_password, context, runtime.hosts[host]),
             )
     elif name == "RAFT_PASS":
-        for host in (each for each in consensus_store(context).member_hosts if each in context.scope):
-            yield LoginEndpoint(
-                name,
-                host,
-                consensus_store(context).title,
-                partial(_store_accepts_password, context, runtime.hosts[host]),
-            )
+        store = consensus_store(context)
+        for host in (each for each in store.member_hosts if each in context.scope):
+            yield LoginEndpoint(name, host, store.title, partial(store.accepts_password, runtime.hosts[host]))
     elif name == "PGBOUNCER_AUTH_PASS":
         for proxy in context.proxy_names:
             yield from _pooled_endpoints(runtime, name, proxy, POOLER_ROLE, "pgbouncer", _CONSOLE)
@@ -289,20 +281,11 @@ def _sql_endpoint(
                 replication=user == REPLICATION_USER,
                 seconds=sql.CONNECT_TIMEOUT,
             )
-        except HostError as error:
-            raise LoginInconclusive(error.reason) from error
         except (OSError, psycopg.Error) as error:
-            raise LoginInconclusive(sql.short_error_message(error)) from error
+            raise NotKnown(sql.short_error_message(error)) from error
 
     place = f"{address}:{port}" if address else f"port {port}"
     return LoginEndpoint(name, host, f"{user} in {database}, {place}", accepts_password, address)
-
-
-def _store_accepts_password(context: Context, host: Reader, password: Secret) -> bool:
-    try:
-        return consensus_store(context).accepts_password(host, password)
-    except (NotKnown, HostError) as silence:
-        raise LoginInconclusive(silence.reason) from silence
 
 
 def _rest_api_accepts_password(context: Context, host: Reader, password: Secret) -> bool:
@@ -320,10 +303,8 @@ def _rest_api_accepts_password(context: Context, host: Reader, password: Secret)
             login=login,
             in_clear=partial(is_plaintext_allowed, context, host),
         )
-    except HostError as error:
-        raise LoginInconclusive(error.reason) from error
     except (OSError, http.client.HTTPException) as error:
-        raise LoginInconclusive(str(error) or type(error).__name__) from error
+        raise NotKnown(str(error) or type(error).__name__) from error
     if answer.status != UNAUTHORIZED and answer.status >= 300:
-        raise LoginInconclusive(f"Patroni responded with HTTP {answer.status}")
+        raise NotKnown(f"Patroni responded with HTTP {answer.status}")
     return answer.status != UNAUTHORIZED

@@ -20,7 +20,7 @@ from kbpg.cluster.patroni_change import NO_TLS_HINT, request_patroni_change
 from kbpg.common.errors import HostError
 from kbpg.credentials.certificate_store import certificate_file_name, key_file_name
 from kbpg.engine.context import Context
-from kbpg.engine.facts import FactStore
+from kbpg.engine.facts import FactStore, NotKnown
 from kbpg.engine.transport import rest
 from kbpg.engine.transport.controller import LocalHost
 from kbpg.engine.transport.host import Output
@@ -139,9 +139,7 @@ def test_password_is_not_sent_to_a_plaintext_server(
 @pytest.mark.external
 def test_rotation_check_sends_no_password_in_plaintext(scenario: Scenario, somebody: Listener) -> None:
     scenario.written_for("require")
-    with pytest.raises(
-        password_verification.LoginInconclusive, match="TLS is required, so the password was not sent"
-    ):
+    with pytest.raises(NotKnown, match="TLS is required, so the password was not sent"):
         password_verification._rest_api_accepts_password(
             scenario.context, scenario.host, CREDENTIALS.rest_password
         )
