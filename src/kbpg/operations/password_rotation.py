@@ -30,7 +30,6 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol
 
 from kbpg.cluster.client_pause import pause_logins
 from kbpg.cluster.combined_sites import await_source_position, combine_sites
@@ -43,10 +42,11 @@ from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.common.secret import Secret
 from kbpg.credentials import rotation, storage
 from kbpg.credentials.scram import verifier_matches
-from kbpg.engine.compare import Report
+from kbpg.engine.compare import ProgressListener, Report
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime, Status, Step
 from kbpg.engine.options import Options
+from kbpg.engine.run import Run
 from kbpg.inventory.types import POOLER_ROLE
 from kbpg.operations.consensus import store_operations
 from kbpg.operations.password_verification import (
@@ -82,12 +82,6 @@ class PasswordRotationPhase(Phase):
     RECORD_END = Begins()
 
 
-class ApplySteps(Protocol):
-    """Applies steps with the new credentials and returns the report; `watched` as in `Run`."""
-
-    def __call__(self, steps: Sequence[Step], *, watched: bool = True) -> Report: ...
-
-
 class RotationStepFailed(KbpgError):
     """A step of the rotation failed; the report says where."""
 
@@ -99,10 +93,12 @@ class RotationStepFailed(KbpgError):
 @dataclass(frozen=True)
 class RotatingSite:
     runtime: Runtime
-    apply: ApplySteps
+    listener: ProgressListener
 
     def run(self, step: Step, *, watched: bool = True) -> None:
-        report = self.apply([step], watched=watched)
+        runtime = self.runtime
+        run = Run(runtime.context, runtime.hosts, runtime.controller, self.listener, watched=watched)
+        report = run.apply([step])
         if report.has_failures:
             raise RotationStepFailed(report)
 

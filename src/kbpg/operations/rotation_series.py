@@ -20,10 +20,10 @@ from kbpg.credentials import file, rotation
 from kbpg.credentials.file import ParsedCredentialsFile, complete_credentials
 from kbpg.credentials.model import Credentials, all_secrets
 from kbpg.credentials.rotation import RESUME_COMMAND, ROTATED_SEPARATELY
-from kbpg.engine.compare import ProgressListener, Report
+from kbpg.engine.compare import ProgressListener
 from kbpg.engine.context import Context
 from kbpg.engine.gather import make_cluster_runtime
-from kbpg.engine.model import CONTROLLER, Runtime, Step
+from kbpg.engine.model import CONTROLLER, Runtime
 from kbpg.engine.options import CUT_TRANSACTIONS_FLAG
 from kbpg.engine.run import Run
 from kbpg.engine.transport.host import Writer
@@ -180,10 +180,7 @@ class RotationSeries:
         """Put the passwords in `new` into effect, and replace the current file with it."""
         lock = rotation.acquire_rotation_lock(new)
         try:
-            sites = [
-                RotatingSite(self._create_runtime(each), partial(self._apply_steps, each))
-                for each in self._sessions
-            ]
+            sites = [RotatingSite(runtime, self._operator.listener) for runtime in self._create_runtimes()]
             names = rotation.changed_variables(self.current_file, new)
             try:
                 verified = password_rotation.rotate(sites, names)
@@ -219,17 +216,12 @@ class RotationSeries:
         )
         return replace(context, transactions=replace(context.transactions, cut_command=resume))
 
-    def _create_runtime(self, session: SiteSession) -> Runtime:
-        report = self._operator.listener.report_progress
-        return make_cluster_runtime(self._context(session), session.hosts, session.controller, report)
-
     def _create_runtimes(self) -> list[Runtime]:
-        return [self._create_runtime(session) for session in self._sessions]
-
-    def _apply_steps(self, session: SiteSession, steps: Sequence[Step], *, watched: bool = True) -> Report:
-        listener = self._operator.listener
-        run = Run(self._context(session), session.hosts, session.controller, listener, watched=watched)
-        return run.apply(steps)
+        report = self._operator.listener.report_progress
+        return [
+            make_cluster_runtime(self._context(session), session.hosts, session.controller, report)
+            for session in self._sessions
+        ]
 
     def _record_in_journal(self, *words: str) -> None:
         """Record a change to the files in the journal, whose first line already names the passwords."""
