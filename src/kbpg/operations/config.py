@@ -35,6 +35,7 @@ from kbpg.services.machine import HardwareFact, minimum_hardware
 from kbpg.services.node_roles import node_parameters
 from kbpg.services.patroni import HOT_STANDBY_LIMITS, ConfigFact, NodeFact, primary_from_facts
 from kbpg.services.postgres import BLOCK_SIZE, MIN_WAL_KEEP_SIZE, PRELOAD_SETTING
+from kbpg.services.sql_facts import RowsFact
 from kbpg.steps import CORE_STEPS, s02_patroni
 from kbpg.steps.partial_run import access_check_steps
 from kbpg.steps.resources.parameter_recovery import StartupParameters
@@ -58,6 +59,11 @@ select s.name, s.setting, coalesce(f.setting, current_setting(s.name)), context,
  order by s.name
 """
 """If kbpg's session has its own value, it shows the one in the configuration files."""
+_FILE_ERRORS_QUERY = (
+    "select coalesce(name, sourcefile), error from pg_catalog.pg_file_settings where error is not null"
+)
+_LIBRARY_DIRECTORY_QUERY = "select setting from pg_catalog.pg_config where name = 'PKGLIBDIR'"
+"""Where PostgreSQL looks for libraries without a path."""
 
 
 @dataclass(frozen=True)
@@ -83,20 +89,6 @@ class SettingsFact(SqlFact[Mapping[str, ServerSetting]]):
 
     def parse(self, rows: Sequence[tuple[Any, ...]]) -> Mapping[str, ServerSetting]:
         return {row[0].lower(): ServerSetting(*row) for row in rows}
-
-
-@dataclass(frozen=True)
-class FileErrorsFact(SqlFact[tuple[str, ...]]):
-    """The errors in PostgreSQL's configuration files, as `name: reason`."""
-
-    login: Login
-    live = True
-    query = (
-        "select coalesce(name, sourcefile), error from pg_catalog.pg_file_settings where error is not null"
-    )
-
-    def parse(self, rows: Sequence[tuple[Any, ...]]) -> tuple[str, ...]:
-        return tuple(f"{name}: {error}" for name, error in rows)
 
 
 @dataclass(frozen=True)
@@ -144,18 +136,6 @@ class TrialFact(ShellFact[ValueValidation]):
         return ValueValidation(
             refused="; ".join(text[:1].lower() + text[1:].rstrip(".") for text in messages)
         )
-
-
-@dataclass(frozen=True)
-class LibraryDirectoryFact(SqlFact[str]):
-    """Where PostgreSQL looks for libraries without a path."""
-
-    login: Login
-
-    query = "select setting from pg_catalog.pg_config where name = 'PKGLIBDIR'"
-
-    def parse(self, rows: Sequence[tuple[Any, ...]]) -> str:
-        return str(rows[0][0])
 
 
 @dataclass(frozen=True)
@@ -263,8 +243,8 @@ def _check_preload_libraries(runtime: Runtime, leader: str, names: str) -> list[
     """Return a message for each library to preload that does not exist. Raises `NotKnown`."""
     if not names:
         return []
-    directory = LibraryDirectoryFact(runtime.context.superuser_login())
-    where = runtime.refresh_facts({leader: (directory,)}).get(directory, leader)
+    directory = RowsFact(runtime.context.superuser_login(), "library directory", _LIBRARY_DIRECTORY_QUERY)
+    ((where,),) = runtime.refresh_facts({leader: (directory,)}).get(directory, leader)
     fact = LibrariesFact(names, where)
     found = runtime.refresh_facts({leader: (fact,)}).get(fact, leader)
     return [f"{PRELOAD_SETTING}: there is no library {name} in {where}" for name in found]
@@ -373,7 +353,7 @@ def verify_effective_settings(runtime: Runtime, trials: Mapping[str, ValueValida
     context = runtime.context
     names = context.db_names
     server = SettingsFact(context.superuser_login())
-    errors = FileErrorsFact(context.superuser_login())
+    errors = RowsFact(context.superuser_login(), "file errors", _FILE_ERRORS_QUERY, live=True)
     facts = runtime.refresh_facts(dict.fromkeys(names, (server, errors)))
     problems: list[str] = []
     in_force: dict[str, dict[str, str]] = {}
@@ -391,11 +371,8 @@ def verify_effective_settings(runtime: Runtime, trials: Mapping[str, ValueValida
         in_force[name] = {key: s.shown for key in trials if (s := found.get(key))}
         pending[name] = [s.name for s in found.values() if s.pending_restart and s.name not in own]
         problems += [f"{name}: {key} is pending a restart" for key in pending[name]]
-        problems += [
-            f"{name}: {text}"
-            for text in facts.get_or_none(errors, name) or ()
-            if text.partition(":")[0] not in own
-        ]
+        rejected = facts.get_or_none(errors, name) or ()
+        problems += [f"{name}: {key}: {why}" for key, why in rejected if key not in own]
         problems += [
             f"{name}: {key} is {s.shown}: {_describe_setting_source(s)}"
             for key, trial in trials.items()

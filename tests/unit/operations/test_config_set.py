@@ -37,7 +37,6 @@ from kbpg.inventory.edit import (
 from kbpg.inventory.load import parse
 from kbpg.operations import config
 from kbpg.operations.config import (
-    FileErrorsFact,
     LibrariesFact,
     ServerSetting,
     SettingsFact,
@@ -46,6 +45,7 @@ from kbpg.operations.config import (
 )
 from kbpg.services.machine import Hardware, HardwareFact
 from kbpg.services.patroni import NodeFact
+from kbpg.services.sql_facts import RowsFact
 from kbpg.steps import s02_patroni
 
 CONTEXT = context()
@@ -457,13 +457,16 @@ def test_settings_already_in_the_inventory_are_never_rolled_back(file: Path) -> 
 # --- afterwards ----------------------------------------------------------------------------------------
 
 
-def verified(changes: dict[str, ServerSetting], errors: tuple[str, ...] = ()) -> config.VerificationResult:
+def verified(
+    changes: dict[str, ServerSetting], errors: tuple[tuple[str, str], ...] = ()
+) -> config.VerificationResult:
+    file_errors = RowsFact(CONTEXT.superuser_login(), "file errors", "")
     answers: dict[str, dict[str, object]] = {
-        name: {SERVER.key: KNOWN, FileErrorsFact(CONTEXT.superuser_login()).key: ()} for name in DATABASES
+        name: {SERVER.key: KNOWN, file_errors.key: ()} for name in DATABASES
     }
     answers["db-3"] = {
         SERVER.key: {**KNOWN, **changes},
-        FileErrorsFact(CONTEXT.superuser_login()).key: errors,
+        file_errors.key: errors,
     }
     return config.verify_effective_settings(
         runtime("cluster", hosts(), answers), {"work_mem": ValueValidation(text="4096")}
@@ -491,11 +494,11 @@ def test_effective_values_are_reported_for_every_node() -> None:
             "db-3: work_mem is 1 shown: it comes from /data/postgresql.conf",
         ),
         (setting("shared_buffers", "1", pending=True), (), "db-3: shared_buffers is pending a restart"),
-        (setting("work_mem", "4096"), ("jit: bad",), "db-3: jit: bad"),
+        (setting("work_mem", "4096"), (("jit", "bad"),), "db-3: jit: bad"),
     ],
 )
 def test_setting_that_is_not_in_effect_is_a_problem(
-    changed: ServerSetting, errors: tuple[str, ...], problem: str
+    changed: ServerSetting, errors: tuple[tuple[str, str], ...], problem: str
 ) -> None:
     assert verified({changed.name: changed}, errors).problems == [problem]
 
