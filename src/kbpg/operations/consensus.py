@@ -1,20 +1,22 @@
 """What a rebuild, a migration, a password rotation, an upgrade and a removal do in each consensus store."""
 
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from kbpg.cluster.consensus_members import read_consensus, request_member_removal, take_leadership_from
 from kbpg.cluster.outage.permit import Permit
 from kbpg.cluster.patroni_change import await_stored_configuration
 from kbpg.common.errors import Refused
+from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import STOPS_PRIMARY, Interruption, Runtime
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
-from kbpg.operations import external_etcd, store_rebuild
+from kbpg.operations import store_rebuild
 from kbpg.operations.consensus_bridge import Bridge
 from kbpg.operations.failover import await_promotion
 from kbpg.operations.raft import Rebuild
 from kbpg.operations.raft_password import WritePatroniFiles, rotate_raft_password
 from kbpg.operations.store_rebuild import RebuildPlan
+from kbpg.services.external_etcd import ExternalEtcdFact, ExternalEtcdView, key_prefix
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import host_paths
 from kbpg.services.raft import move_raft_directory_aside
@@ -138,10 +140,42 @@ class ExternalEtcdOperations(StoreOperations):
         prepare_empty_store(self.runtime, permit, reset=False)
 
     def require_namespace_access(self, namespace: str) -> None:
-        external_etcd.require_namespace_access(self.runtime, namespace)
+        prefix = key_prefix(self.runtime.context.inventory, namespace)
+        fact = replace(ExternalEtcdFact.from_context(self.runtime.context), prefix=prefix)
+        for view in self._read_views(fact).values():
+            if not view.has_quorum:
+                raise Refused(
+                    f"cannot write {prefix} in etcd, where the new version's cluster would keep its keys",
+                    detail=view.endpoint_errors,
+                    hint="etcdctl role grant-permission ROLE --prefix readwrite /pg",
+                )
 
     def delete_remote_keys(self, system_identifiers: Collection[str]) -> bool:
-        return external_etcd.delete_cluster_keys(self.runtime, system_identifiers)
+        """Another cluster's keys are kept.
+
+        A failure is only reported: it must not prevent the removal of a cluster whose etcd is gone.
+        """
+        runtime = self.runtime
+        fact = ExternalEtcdFact.from_context(runtime.context)
+        why = "no db host can use it"
+        for name, view in self._read_views(fact).items():
+            if not view.has_quorum:
+                continue
+            if not view.system_identifier or view.system_identifier not in system_identifiers:
+                return False
+            endpoint = next(each for each, error in view.endpoints.items() if not error)
+            try:
+                fact.delete_keys(runtime.hosts[name], endpoint)
+            except NotKnown as error:
+                why = error.reason
+            else:
+                return True
+        runtime.report(f"could not delete the keys in etcd ({why}); run: etcdctl del --prefix {fact.prefix}")
+        return False
+
+    def _read_views(self, fact: ExternalEtcdFact) -> dict[str, ExternalEtcdView]:
+        names = self.runtime.context.db_names
+        return fact.views(self.runtime.refresh_facts(dict.fromkeys(names, (fact,))), names)
 
 
 STORE_OPERATIONS = {"raft": RaftOperations, "etcd": StoreOperations, EXTERNAL_ETCD: ExternalEtcdOperations}

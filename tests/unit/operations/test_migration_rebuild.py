@@ -39,7 +39,7 @@ def simulated_stores(monkeypatch, cluster):
     monkeypatch.setattr(migration_rebuild, "empty_hosts", lambda *_: [])
     monkeypatch.setattr(store_rebuild, "_create_etcd_on_connected_hosts", Mock())
     monkeypatch.setattr(store_rebuild, "has_lost_only_keys", lambda _: True)
-    monkeypatch.setattr(consensus.external_etcd, "delete_cluster_keys", Mock())
+    monkeypatch.setattr(consensus.ExternalEtcdOperations, "delete_remote_keys", Mock())
     monkeypatch.setattr(consensus, "await_promotion", Mock())
     monkeypatch.setattr(consensus.Rebuild, "run", lambda _, before: before.seed_host)
     monkeypatch.setattr(consensus.Rebuild, "_read_wal_positions", lambda *_: POSITIONS)
