@@ -1,8 +1,6 @@
 """Repair one damaged file of a data directory, instead of replacing the node's data."""
 
-from typing import TYPE_CHECKING
-
-lazy from psycopg.sql import SQL, Literal
+lazy from psycopg.sql import SQL, Composed, Literal
 
 from kbpg.cluster.assessment.promises import Outcome
 from kbpg.cluster.replicas import find_primary
@@ -18,9 +16,6 @@ from kbpg.services.host_probes import DataProbeFact
 from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI, host_paths
 from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RowsFact
-
-if TYPE_CHECKING:
-    from psycopg.sql import Composed
 
 PGDATA = f"{CONTAINER_DATA_PATH}/pgdata"
 IN_CONTAINER = ("docker", "exec", "--interactive", "--user", OWNER, PATRONI)

@@ -4,7 +4,6 @@ import queue
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from kbpg.common.errors import HostError
 from kbpg.common.local import load_host_script
@@ -12,9 +11,7 @@ from kbpg.common.parallel import run_in_background
 from kbpg.engine.transport.attached import run_attached
 from kbpg.on_host.log_parsing.lines import EPOCH, LineSplitter, LogLine, Timestamp
 from kbpg.services.docker_logs import DOCKER_LOGS_FUNCTION
-
-if TYPE_CHECKING:
-    from kbpg.engine.transport.ssh import SshHost
+lazy from kbpg.engine.transport.ssh import SshHost
 
 _SCRIPT = DOCKER_LOGS_FUNCTION + load_host_script("logs.sh")
 _BUFFERED_CHUNKS = 8
