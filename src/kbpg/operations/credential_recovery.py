@@ -6,6 +6,7 @@ application's password is not stored anywhere, but a remembered one can be check
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 from kbpg.common.errors import HostError, Refused
 from kbpg.common.secret import Secret
@@ -34,7 +35,6 @@ from kbpg.operations.password_adoption import (
 from kbpg.services.layout import OWNER, PATRONI, REPLICATION_USER, REWIND_USER
 
 APP_PASSWORD = "POSTGRES_APP_PASS"  # noqa: S105 (a name)
-_POOLER_PASSWORD_KEY = "PGBOUNCER_AUTH_PASS"  # noqa: S105
 RECOVERABLE = tuple(name for name in PASSWORDS if name != APP_PASSWORD)
 """The credentials file keys whose passwords are on some host, with or without backups."""
 _VERIFIERS = "select rolname || ' ' || coalesce(rolpassword, '') from pg_catalog.pg_authid where rolcanlogin"
@@ -160,7 +160,7 @@ def service_roles(inventory: Inventory) -> dict[str, str]:
         "POSTGRES_SUPERPASS": inventory.cluster.superuser,
         "POSTGRES_REPLICATION_PASS": REPLICATION_USER,
         "POSTGRES_REWIND_PASS": REWIND_USER,
-        _POOLER_PASSWORD_KEY: POOLER_ROLE,
+        "PGBOUNCER_AUTH_PASS": POOLER_ROLE,
     }
 
 
@@ -193,19 +193,10 @@ def build_credentials(context: Context, seen: RecoveredSecrets, app_password: Se
     ones may exist. They are never generated.
     """
     cluster = context.inventory.cluster
-    found = seen.passwords
-    return Credentials(
-        superuser=cluster.superuser,
-        app_user=cluster.app_user,
-        superuser_password=found["POSTGRES_SUPERPASS"],
-        app_password=app_password or generate_password(),
-        replication_password=found["POSTGRES_REPLICATION_PASS"],
-        rewind_password=found["POSTGRES_REWIND_PASS"],
-        pgbouncer_password=found[_POOLER_PASSWORD_KEY],
-        raft_password=found["RAFT_PASS"],
-        rest_password=found["PATRONI_REST_PASS"],
-        external={**seen.external_secrets, **_external_secrets_in_file(context)},
-    )
+    found = {**seen.passwords, APP_PASSWORD: app_password or generate_password()}
+    passwords: dict[str, Any] = {attribute: found[name] for name, attribute in PASSWORDS.items()}
+    external = {**seen.external_secrets, **_external_secrets_in_file(context)}
+    return Credentials(cluster.superuser, cluster.app_user, external=external, **passwords)
 
 
 def _external_secrets_in_file(context: Context) -> dict[str, Secret]:
