@@ -288,11 +288,6 @@ def config_without_partners(text: str) -> str:
     )
 
 
-def render_full_patroni_config(context: Context, host: str) -> str:
-    """Return Patroni's full configuration, as step 02 writes it."""
-    return render_patroni_config(context, context.inventory.host(host))
-
-
 def patroni_container_state(containers: Mapping[str, Mapping[str, Any]] | None) -> str:
     """Return the state of the Patroni container: "missing" if there is none, `UNKNOWN` if Docker did not respond."""
     if containers is None:
@@ -379,10 +374,7 @@ class Rebuild:
                 return "could not read its WAL position: Docker is not responding"
             return read_wal_position(self._context, self.runtime.hosts[name])
 
-        return self._run_on_each_host(read_host_position)
-
-    def _run_on_each_host[Result](self, work: Callable[[str], Result]) -> dict[str, Result]:
-        return dict(zip(self.names, parallel_map(work, self.names), strict=True))
+        return dict(zip(self.names, parallel_map(read_host_position, self.names), strict=True))
 
     # --- Execution ---
 
@@ -412,8 +404,8 @@ class Rebuild:
         self._restart_replica_only_nodes()
         await_stored_configuration(self.runtime, leader)
         progress.begin(RaftRebuildPhase.FINISH)
-        self._run_on_each_host(
-            lambda name: RAFT_REBUILD_STATE.remove(self._context, self.runtime.hosts[name])
+        parallel_map(
+            lambda name: RAFT_REBUILD_STATE.remove(self._context, self.runtime.hosts[name]), self.names
         )
         return leader
 
@@ -451,13 +443,12 @@ class Rebuild:
         for name in self._siblings:
             stop_patroni_container(runtime, name)
             move_raft_directory_aside(runtime.hosts[name], self._raft, progress.state.id)
-        self._run_on_each_host(
-            lambda name: move_raft_directory_aside(runtime.hosts[name], self._raft, progress.state.id)
+        parallel_map(
+            lambda name: move_raft_directory_aside(runtime.hosts[name], self._raft, progress.state.id),
+            self.names,
         )
         progress.begin(RaftRebuildPhase.START_FIRST, host=chosen)
-        self._write_patroni_config(
-            chosen, config_without_partners(render_full_patroni_config(self._context, chosen))
-        )
+        self._write_patroni_config(chosen, alone=True)
         allow_first_primary(runtime, permit)
         self._start_node(chosen)
         progress.begin(RaftRebuildPhase.AWAIT_PRIMARY)
@@ -495,8 +486,10 @@ class Rebuild:
         left.append(f"no Raft directory was moved; started again: {', '.join(were_running) or 'none'}")
         return Refused(error.message, detail=left, hint=error.hint)
 
-    def _write_patroni_config(self, name: str, text: str) -> None:
+    def _write_patroni_config(self, name: str, *, alone: bool = False) -> None:
         context = self._context
+        full = render_patroni_config(context, context.inventory.host(name))
+        text = config_without_partners(full) if alone else full
         host = self.runtime.hosts[name]
         former = context.credentials.previous
         if former and former.raft_password != context.credentials.raft_password:
@@ -513,7 +506,7 @@ class Rebuild:
     def _restore_full_config(self, leader: str) -> None:
         """Write every node's full configuration again. The primary reloads it and stays the primary."""
         for name in self.names:
-            self._write_patroni_config(name, render_full_patroni_config(self._context, name))
+            self._write_patroni_config(name)
         request_patroni_change(self._context, self.runtime.hosts[leader], "POST", "/reload", {})
 
     def _start_and_join_member(

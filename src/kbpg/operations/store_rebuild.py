@@ -16,12 +16,10 @@ from kbpg.common.phases import Progress
 from kbpg.engine.model import Runtime
 from kbpg.engine.run import Run
 from kbpg.operations.failover import await_promotion
-from kbpg.operations.raft import (
-    Rebuild,
-    patroni_container_state,
-)
-from kbpg.services.docker import DB_CONTAINERS
+from kbpg.operations.raft import Rebuild
+from kbpg.services.docker import DB_CONTAINERS, is_container_running
 from kbpg.services.installed_certificates import certificate_facts, empty_hosts
+from kbpg.services.layout import PATRONI
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.services.store_loss import StoreInspector
 from kbpg.steps import consensus
@@ -67,7 +65,7 @@ def rebuild(runtime: Runtime, plan: RebuildPlan) -> bool:
         progress.begin(StoreRebuildPhase.CREATE_MEMBERS)
         _create_etcd_on_connected_hosts(runtime)
     containers = runtime.read(DB_CONTAINERS, plan.primary)
-    if patroni_container_state(containers) != "running":
+    if not is_container_running(containers, PATRONI):
         return False
     progress.begin(StoreRebuildPhase.AWAIT_PRIMARY)
     await_promotion(runtime, plan.primary)

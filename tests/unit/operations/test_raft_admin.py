@@ -17,11 +17,11 @@ from kbpg.operations.raft import (
     BeforeRebuild,
     Rebuild,
     config_without_partners,
-    render_full_patroni_config,
     require_may_rebuild,
 )
 from kbpg.services.consensus import member_addresses
 from kbpg.services.quorum import Consensus, ConsensusMember
+from kbpg.steps.node import render_patroni_config
 from kbpg.steps.resources.wal_position import NO_DATA
 
 CONTEXT = context()
@@ -353,7 +353,7 @@ def test_restarting_container_does_not_block_the_rebuild(cluster: OutageHosts) -
 
 
 def test_seed_configuration_differs_only_in_its_partners() -> None:
-    text = render_full_patroni_config(CONTEXT, "db-1")
+    text = render_patroni_config(CONTEXT, CONTEXT.inventory.host("db-1"))
     before, after = yaml.safe_load(text), yaml.safe_load(config_without_partners(text))
     assert before["raft"].pop("partner_addrs") == [MEMBERS["db-2"], MEMBERS["db-3"]]
     assert after["raft"].pop("partner_addrs") == []

@@ -32,7 +32,6 @@ from kbpg.operations.raft import (
     BeforeRebuild,
     RaftRebuildPhase,
     Rebuild,
-    render_full_patroni_config,
 )
 from kbpg.services.consensus import member_addresses
 from kbpg.services.data_directory import DataFact, DataState
@@ -44,6 +43,7 @@ from kbpg.services.patroni import NodeFact, NodeStatus, StreamingReplica
 from kbpg.services.quorum import Consensus, ConsensusMember
 from kbpg.services.raft import RaftFact
 from kbpg.services.sql_facts import RowsFact
+from kbpg.steps.node import render_patroni_config
 
 CONTEXT = context()
 PATHS = host_paths(CONTEXT)
@@ -197,7 +197,9 @@ def test_most_advanced_node_starts_alone_and_the_others_join_it(cluster: Cluster
 def test_rebuild_restores_the_full_configuration_and_removes_the_state_file(cluster: Cluster) -> None:
     Rebuild(cluster.runtime()).run(LOST)
     for name, host in cluster.hosts.items():
-        assert host.files[CONFIG].content.decode() == render_full_patroni_config(CONTEXT, name)
+        assert host.files[CONFIG].content.decode() == render_patroni_config(
+            CONTEXT, CONTEXT.inventory.host(name)
+        )
         assert (host.files[CONFIG].owner, host.files[CONFIG].mode) == ("999:999", 0o600)
         assert NOTE not in host.files
 
@@ -234,7 +236,7 @@ def test_rebuild_killed_at_any_step_is_finished_by_the_next_run(
     assert cluster.leader == "db-2"
     assert sorted(cluster.joined) == ["db-1", "db-3"]
     assert {host.files[CONFIG].content.decode() for host in cluster.hosts.values()} == {
-        render_full_patroni_config(CONTEXT, name) for name in DATABASES
+        render_patroni_config(CONTEXT, CONTEXT.inventory.host(name)) for name in DATABASES
     }
 
 
@@ -244,7 +246,9 @@ def assert_resumes(cluster: Cluster) -> None:
     assert why_not_rebuild(before) is None
     assert (work.run(before), cluster.joined) == ("db-2", ["db-1", "db-3"])
     for name, host in cluster.hosts.items():
-        assert host.files[CONFIG].content.decode() == render_full_patroni_config(CONTEXT, name)
+        assert host.files[CONFIG].content.decode() == render_patroni_config(
+            CONTEXT, CONTEXT.inventory.host(name)
+        )
         assert NOTE not in host.files
 
 
