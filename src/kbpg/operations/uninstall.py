@@ -349,16 +349,13 @@ def count_connected_clients(runtime: Runtime) -> dict[str, int]:
 _REMOVE_FIREWALL_SCRIPT = load_host_script("remove-firewall.sh")
 
 
-def remove_firewall(host: Writer, *, unit: str = FIREWALL_UNIT_PATH, guard: str = GUARD_FILE_PREFIX) -> bool:
+def remove_firewall(host: Writer) -> bool:
     """Remove the rules and their systemd unit from `host`, and return whether there were any. Raises `HostError`.
 
     The rules file is removed with the other files under base_dir. Idempotent.
     """
-    return bool(
-        host.run(
-            ["sh", "-c", _REMOVE_FIREWALL_SCRIPT, "kbpg-firewall", unit, FIREWALL_UNIT, guard]
-        ).stdout.strip()
-    )
+    words = (FIREWALL_UNIT_PATH, FIREWALL_UNIT, GUARD_FILE_PREFIX)
+    return bool(host.run(["sh", "-c", _REMOVE_FIREWALL_SCRIPT, "kbpg-firewall", *words]).stdout.strip())
 
 
 # --- Containers, files and images ---

@@ -278,16 +278,18 @@ def test_removal_deletes_rules_and_guards(scenario: Scenario) -> None:
 
 
 @pytest.mark.external
-def test_destroy_removes_rules_and_unit(scenario: Scenario) -> None:
+def test_destroy_removes_rules_and_unit(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
     unit = scenario.directory / "kbpg-firewall.service"
     unit.touch()
     (scenario.directory / "table").touch()
     (scenario.directory / "systemctl").write_text("#!/bin/sh\nexit 0\n")
     (scenario.directory / "systemctl").chmod(0o755)
-    assert remove_firewall(LocalHost(), unit=str(unit), guard=scenario.guard)
+    monkeypatch.setattr("kbpg.operations.uninstall.FIREWALL_UNIT_PATH", str(unit))
+    monkeypatch.setattr("kbpg.operations.uninstall.GUARD_FILE_PREFIX", scenario.guard)
+    assert remove_firewall(LocalHost())
     assert not unit.exists()
     assert scenario.table is None
-    assert not remove_firewall(LocalHost(), unit=str(unit), guard=scenario.guard)
+    assert not remove_firewall(LocalHost())
 
 
 # --- the unit ----------------------------------------------------------------------------------------
