@@ -59,36 +59,29 @@ class Selection:
 
 
 @dataclass(frozen=True)
-class ReadStatements(HistoryRequest[list[StatementTotal]]):
+class SelectionRequest(HistoryRequest[Reply]):
+    selection: Selection
+
+
+class ReadStatements(SelectionRequest[list[StatementTotal]]):
     command = "statements"
-    selection: Selection
 
 
-@dataclass(frozen=True)
-class ReadSeries(HistoryRequest[list[StatementPoint]]):
+class ReadSeries(SelectionRequest[list[StatementPoint]]):
     command = "series"
-    selection: Selection
 
 
-@dataclass(frozen=True)
-class ReadLoad(HistoryRequest[list[LoadPoint]]):
+class ReadLoad(SelectionRequest[list[LoadPoint]]):
     command = "load"
-    selection: Selection
 
 
-@dataclass(frozen=True)
-class ReadWaits(HistoryRequest[list[WaitTotal]]):
+class ReadWaits(SelectionRequest[list[WaitTotal]]):
     command = "waits"
-    selection: Selection
 
 
-@dataclass(frozen=True)
-class ReadBlocking(HistoryRequest[list[Blocking]]):
+class ReadBlocking(SelectionRequest[list[Blocking]]):
     command = "blocking"
-    selection: Selection
 
 
-@dataclass(frozen=True)
-class ReadBreakdown(HistoryRequest[Breakdown]):
+class ReadBreakdown(SelectionRequest[Breakdown]):
     command = "breakdown"
-    selection: Selection
