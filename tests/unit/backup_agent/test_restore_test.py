@@ -1,10 +1,13 @@
 """Which failures of a restore test are recorded, and so become the finding `backup-test-failed`."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from kbpg.on_host.backup import cluster, host, restore_test
 from kbpg.on_host.backup.cluster import LocalStatus
 from kbpg.on_host.backup.messages import RestoreTest
+from kbpg.on_host.backup.repository import PgBackRestError
 from kbpg.on_host.backup.sources import WalSources
 from kbpg.on_host.protocol import AgentError
 
@@ -40,3 +43,21 @@ def test_a_failover_neither_records_nor_clears_a_failure(disk, monkeypatch, befo
     if earlier:
         host.write_state("restore-test", {"error": earlier})
     assert fail_a_test(monkeypatch, before, after) == earlier
+
+
+@pytest.mark.parametrize(
+    ("code", "message", "is_damaged"),
+    [
+        (29, "zst error: [-10] Unknown frame descriptor", True),
+        (55, "unable to open missing file '/repository/bundle/1' for read", True),
+        (29, "HTTP response status 'x' should be CR-terminated", False),
+        (55, "unable to open file '/data/copy-proof/base/1' for write in missing path", False),
+        (95, "unable to verify certificate presented by 'storage:443'", False),
+        (41, "unable to open file '/repository/bundle/1' for read: [13] Permission denied", False),
+    ],
+)
+def test_only_a_fault_of_the_backup_counts_against_it(disk, monkeypatch, code, message, is_damaged):
+    error = PgBackRestError(code, f"ERROR: [{code:03}]: {message}")
+    monkeypatch.setattr(restore_test, "recover", Mock(side_effect=error))
+    with pytest.raises(restore_test.DamagedBackup if is_damaged else PgBackRestError):
+        restore_test._restore_and_verify(Mock(), Mock(), Mock(), Mock())

@@ -8,13 +8,13 @@ import time
 from contextlib import suppress
 
 from kbpg.on_host.backup import cluster, datadirs, host, tablespaces
-from kbpg.on_host.backup.catalog import DISK_FULL, TEST_FAILED, TEST_PASSED
+from kbpg.on_host.backup.catalog import TEST_FAILED, TEST_PASSED
 from kbpg.on_host.backup.instance import Instance
 from kbpg.on_host.backup.jobs import Job
 from kbpg.on_host.backup.messages import RestoreTest
 from kbpg.on_host.backup.planner import RecoveryPlan, Target
 from kbpg.on_host.backup.recovery import recover, with_disk_space_guard
-from kbpg.on_host.backup.repository import PgBackRestError, Repo, repos
+from kbpg.on_host.backup.repository import PgBackRestError, Repo, is_damage, repos
 from kbpg.on_host.backup.sources import WalSources
 from kbpg.on_host.protocol import AgentError, describe_error
 
@@ -99,8 +99,7 @@ def _restore_and_verify(
     try:
         reached = recover(copy, sources, plan, with_disk_space_guard(job.report, DISK_RESERVE_PERCENT))
     except PgBackRestError as error:
-        local = any(text in str(error) for text in (DISK_FULL, "certificate", "TLS"))
-        if error.code in DAMAGE_CODES and not local:
+        if error.code in DAMAGE_CODES and is_damage(error):
             raise DamagedBackup(str(error)) from error
         raise
     seconds = time.monotonic() - started
