@@ -51,14 +51,14 @@ def test_200_databases_survive_a_switchover(bare):
 def test_max_connections_is_lowered_without_client_errors(bare):
     """Earlier versions gave each database two pools of 20."""
     accounts = install(bare, 20, pgbouncer={"shared_connections": 800})
-    assert max_connections(bare) == {2170}
+    assert max_connections(bare) == {2110}
 
     bare.unset("pgbouncer")
     planned = bare.kbpg("plan").output
-    assert "max_connections: 2170 → 1770" in planned, planned
+    assert "max_connections: 2110 → 1710" in planned, planned
     assert "the pools shrink before max_connections is lowered" in planned, planned
 
     with undisturbed_crowd(bare, accounts, size=40, interval=1):
         run(bare, "apply-all")
-    assert max_connections(bare) == {1770}
+    assert max_connections(bare) == {1710}
     run(bare, "plan")
