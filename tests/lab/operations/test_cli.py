@@ -142,6 +142,11 @@ def test_interactive_psql_follows_the_size_of_the_terminal(cluster):
     assert person.leaves() == 0
 
 
+@pytest.mark.parametrize("command", ["status", "diagnose", "validate"])
+def test_verbose_shows_the_commands_on_the_hosts(cluster, command):
+    assert f"{DB[0]} $ " in cluster.kbpg(command, "-v").err
+
+
 def test_status_is_redrawn_in_place_on_a_terminal(cluster):
     cursor_up = "\x1b[1A"
     person = Person(cluster, "status", "--watch")

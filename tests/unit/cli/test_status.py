@@ -157,7 +157,7 @@ def cluster(
             context = replace(context, pki=replace(context.pki, exposed=exposed or {}))
             yield Session(context, found, hosts, LocalHost(), NullRecorder(), unreachable)
 
-        monkeypatch.setattr("kbpg.cli.inspecting.status.open_session", opened)
+        monkeypatch.setattr("kbpg.cli.session_setup.open_session", opened)
         yield hosts
 
 
@@ -403,7 +403,7 @@ def test_unusable_credentials_are_rejected_before_connecting(
         raise AssertionError("a connection was opened")
 
     monkeypatch.setattr("kbpg.engine.transport.connect.connect", connect)
-    monkeypatch.setattr("kbpg.cli.inspecting.status.open_session", open_session)
+    monkeypatch.setattr("kbpg.cli.session_setup.open_session", open_session)
     file = Path("credentials/postgres.env")
     if text is None:
         file.unlink()

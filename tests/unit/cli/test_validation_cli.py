@@ -55,7 +55,7 @@ def away(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Any]:
         }
         yield Session(context, found, {}, LocalHost(), NullRecorder(), lost)
 
-    monkeypatch.setattr("kbpg.cli.inspecting.validate.open_session", open_session)
+    monkeypatch.setattr("kbpg.cli.session_setup.open_session", open_session)
     return opened
 
 

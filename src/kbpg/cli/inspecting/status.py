@@ -20,8 +20,8 @@ from kbpg.cli.declarations import declares
 from kbpg.cli.inspecting.status_screen import format_status_screen, labelled_summary_lines, status_to_json
 from kbpg.cli.options import command_group
 from kbpg.cli.report.page_sections import PageSection, PageSections
-from kbpg.cli.session import Session, UserInteraction, open_session
-from kbpg.cli.session_setup import warning_printer
+from kbpg.cli.session import Session
+from kbpg.cli.session_setup import open_cli_session, warning_printer
 from kbpg.cluster.assessment.verdict import ClusterVerdict
 from kbpg.common.errors import Exit, HostError, Unreachable, UsageError
 from kbpg.common.parallel import parallel_map
@@ -132,9 +132,8 @@ def _open_status_session(
 ) -> Iterator[tuple[Console, Session]]:
     with Console.from_options(options) as console:
         console.show_spinner("connecting to the hosts")
-        talk = UserInteraction(console.prompter, warning_printer(console))
         needs = READ_FOR_DIAGNOSIS.with_deadline(deadline)
-        with open_session(options, doing, needs, talk, preparation=_LoadStatusHooks()) as session:
+        with open_cli_session(options, console, doing, needs, preparation=_LoadStatusHooks()) as session:
             yield console, session
 
 

@@ -13,8 +13,7 @@ from kbpg.cli.options import command_group
 from kbpg.cli.output import format_production_gaps
 from kbpg.cli.report.acceptance import OUTCOME_SYMBOLS, Document, build_report, seconds, summarize_results
 from kbpg.cli.report.files import prepare_report_directory, write_report_files
-from kbpg.cli.session import UserInteraction, open_session
-from kbpg.cli.session_setup import warning_printer
+from kbpg.cli.session_setup import open_cli_session
 from kbpg.common.parallel import signal_handler
 from kbpg.credentials.model import SERVICE_SECRETS
 from kbpg.drills.measurements import load_measurements_by_fault
@@ -49,12 +48,7 @@ def validate(
     with Console.from_options(options) as console:
         console.show_spinner("connecting to the hosts")
         with (
-            open_session(
-                options,
-                "validate",
-                VALIDATE_NEEDS,
-                UserInteraction(console.prompter, warning_printer(console)),
-            ) as session,
+            open_cli_session(options, console, "validate", VALIDATE_NEEDS) as session,
             # Ctrl-C must leave the connections open, which are needed to drop the test table
             signal_handler(signal.SIGINT, signal.default_int_handler),
         ):
