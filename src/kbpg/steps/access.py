@@ -4,18 +4,7 @@ from collections.abc import Iterator
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import (
-    CLUSTER,
-    Change,
-    Impact,
-    Placed,
-    PlanNotes,
-    Resource,
-    Runtime,
-    Stage,
-    Want,
-    on_each,
-)
+from kbpg.engine.model import Change, Impact, PlanNotes, Resource, Runtime, Stage, Want, on_each
 from kbpg.inventory.access_rules import pooler_only_roles, restricted_roles
 from kbpg.services import pgbouncer
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running
@@ -31,6 +20,7 @@ from kbpg.steps.resources.access import (
 )
 from kbpg.steps.resources.locked_roles import LockedRoles
 from kbpg.steps.s04_pgbouncer import CERTIFICATE_SETTING, own_certificate_file, reload_while_paused
+from kbpg.steps.stage_list import on_cluster, on_host
 
 
 def authentication_stages(context: Context, *, adopting: bool) -> Iterator[Stage]:
@@ -41,7 +31,7 @@ def authentication_stages(context: Context, *, adopting: bool) -> Iterator[Stage
         image = patroni_image(context)
         support = ImageSupportsLdap(image.name, image.inputs, inventory.versions.postgresql)
         first = next((name for name in context.db_names if name in context.scope), context.db_names[0])
-        yield Stage("LDAP support", (Placed(first, support),))
+        yield Stage("LDAP support", on_host(first, support))
     if pooler_only_roles(inventory):
         possible = PoolerCanPresentCertificate(context, adopting=adopting)
         yield Stage("PgBouncer uses TLS", on_each(proxies, possible), requirement=True)
@@ -51,13 +41,13 @@ def authentication_stages(context: Context, *, adopting: bool) -> Iterator[Stage
 def rule_check_stages(context: Context) -> Iterator[Stage]:
     access = context.inventory.access
     if restricted_roles(context.inventory) or access.pg_hba or access.locked_roles:
-        notes = Placed(CLUSTER, PlanNotes("access rules", describe_limits(context.inventory)))
-        yield Stage("access rules", (*on_each(context.db_names, PgHbaWritten(context)), notes))
+        notes = on_cluster(PlanNotes("access rules", describe_limits(context.inventory)))
+        yield Stage("access rules", on_each(context.db_names, PgHbaWritten(context)) + notes)
 
 
 def locked_roles_stage(context: Context) -> Stage:
     """Return the stage that restored data needs before any proxy serves it."""
-    return Stage("locked roles", (Placed(CLUSTER, LockedRoles(context)),))
+    return Stage("locked roles", on_cluster(LockedRoles(context)))
 
 
 class PoolerPresentsCertificate(Resource):

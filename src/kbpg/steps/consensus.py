@@ -7,7 +7,7 @@ from kbpg.common.errors import UsageError
 from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, PlanNotes, Requirement, Resource, Stage
+from kbpg.engine.model import Placed, PlanNotes, Requirement, Resource, Stage, on_each
 from kbpg.engine.transport.trust import TLS_DIRECTORY
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.hosts import Host
@@ -45,6 +45,7 @@ from kbpg.steps.resources.first_primary import FirstPrimary
 from kbpg.steps.resources.identity import RemovedFile
 from kbpg.steps.resources.image import Images
 from kbpg.steps.selection import StageId
+from kbpg.steps.stage_list import on_cluster, on_controller, per_host
 
 STOP_TIMEOUT = 15
 
@@ -88,22 +89,19 @@ class EtcdStages(StoreStages):
         return paths.etcd_dir, paths.etcd_data_dir
 
     def access(self) -> Sequence[Stage]:
-        ports = UnchangedEtcdPorts(self.context)
-        placed = tuple(Placed(name, ports) for name in self.context.topology.voters)
-        return (Stage("etcd ports", placed, requirement=True),)
+        ports = on_each(self.context.topology.voters, UnchangedEtcdPorts(self.context))
+        return (Stage("etcd ports", ports, requirement=True),)
 
     def members(self) -> Sequence[Stage]:
         context = self.context
         hosts = context.topology.voter_hosts
+        image = Images(ETCD, [etcd_image(context)], context.topology.voters)
         missing = tuple(Placed(h.name, _container(MissingMember, context, h)) for h in hosts)
         return (
-            Stage(
-                "etcd image",
-                (Placed(CONTROLLER, Images(ETCD, [etcd_image(context)], context.topology.voters)),),
-            ),
-            Stage("etcd files", tuple(Placed(h.name, each) for h in hosts for each in _files(context, h))),
+            Stage("etcd image", on_controller(image)),
+            Stage("etcd files", per_host(context, hosts, _files)),
             Stage("missing etcd members", missing, OneMemberAtATime(context)),
-            Stage("etcd user", (Placed(CLUSTER, EtcdUser(context)),), id=StageId.ETCD_USER),
+            Stage("etcd user", on_cluster(EtcdUser(context)), id=StageId.ETCD_USER),
         )
 
     def restarts(self) -> Sequence[Stage]:
@@ -113,13 +111,8 @@ class EtcdStages(StoreStages):
         return (Stage("etcd members", containers, OneMemberAtATime(context)),)
 
     def cleanup(self) -> Sequence[Stage]:
-        return (
-            Stage(
-                "former etcd users",
-                (Placed(CLUSTER, NoFormerEtcdUsers(self.context)),),
-                id=StageId.FORMER_ETCD_USERS,
-            ),
-        )
+        users = NoFormerEtcdUsers(self.context)
+        return (Stage("former etcd users", on_cluster(users), id=StageId.FORMER_ETCD_USERS),)
 
 
 class ExternalEtcdStages(StoreStages):
@@ -129,11 +122,10 @@ class ExternalEtcdStages(StoreStages):
     def access(self) -> Sequence[Stage]:
         context = self.context
         names = self.context.db_names
-        access = tuple(Placed(name, ExternalEtcdAccess(context)) for name in names)
         files = tuple(Placed(name, each) for name in names for each in _client_files(context))
-        keys = Stage("external etcd keys", (Placed(CLUSTER, ExternalEtcdKeys(context)),), requirement=True)
+        keys = Stage("external etcd keys", on_cluster(ExternalEtcdKeys(context)), requirement=True)
         return (
-            Stage("external etcd", access, requirement=True),
+            Stage("external etcd", on_each(names, ExternalEtcdAccess(context)), requirement=True),
             # An upgrade creates a cluster from existing data, under new keys
             *(() if context.sibling else (keys,)),
             Stage("etcd certificates", files),
@@ -154,9 +146,9 @@ def setup_stages(context: Context, *, adopting: bool = False) -> Sequence[Stage]
     return (
         *_role_stages(context),
         *_store(context).access(),
-        Stage("consensus record", tuple(Placed(name, _record_file(context)) for name in context.db_names)),
+        Stage("consensus record", on_each(context.db_names, _record_file(context))),
         _unused_store_stage(context),
-        Stage("first primary", (Placed(CLUSTER, FirstPrimary(context)),)),
+        Stage("first primary", on_cluster(FirstPrimary(context))),
         *_store(context).members(),
     )
 
@@ -165,9 +157,9 @@ def _role_stages(context: Context) -> Iterator[Stage]:
     """Neither is marked as a requirement, which would have to be met before a vote can be taken away."""
     if context.inventory.first_db.zone:
         warnings = [f"warning: {text}" for text in zone_risks(context.inventory)]
-        yield Stage("zones", (Placed(CLUSTER, PlanNotes("zones", warnings)),))
+        yield Stage("zones", on_cluster(PlanNotes("zones", warnings)))
     if names := context.topology.replica_only:
-        yield Stage("replica-only hosts", tuple(Placed(name, NoVote(context)) for name in names))
+        yield Stage("replica-only hosts", on_each(names, NoVote(context)))
 
 
 def member_directories(context: Context) -> Sequence[str]:
@@ -189,7 +181,7 @@ def cleanup_stages(context: Context) -> Sequence[Stage]:
     """Return the stages that remove what the loss of the store or a password rotation has left behind."""
     chosen = RemovedFile(host_paths(context).first_primary_file)
     return (
-        Stage("finish first primary", tuple(Placed(name, chosen) for name in context.db_names)),
+        Stage("finish first primary", on_each(context.db_names, chosen)),
         *_store(context).cleanup(),
     )
 
@@ -203,7 +195,7 @@ def _unused_store_stage(context: Context) -> Stage:
         names += STORES[other].own_containers
         directories += STORE_STAGES[other](context).directories()
     unused = RemovedContainers(context, "consensus:unused", names, tuple(directories))
-    return Stage("unused consensus store", tuple(Placed(name, unused) for name in context.db_names))
+    return Stage("unused consensus store", on_each(context.db_names, unused))
 
 
 def _client_files(context: Context) -> Iterator[Resource]:

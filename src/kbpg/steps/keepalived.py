@@ -7,18 +7,7 @@ from dataclasses import dataclass
 from kbpg.cluster.client_pause import pause_proxy_clients
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.engine.model import (
-    CLUSTER,
-    CONTROLLER,
-    Change,
-    Impact,
-    Interruption,
-    Placed,
-    Runtime,
-    Stage,
-    State,
-    on_each,
-)
+from kbpg.engine.model import Change, Impact, Interruption, Placed, Runtime, Stage, State, on_each
 from kbpg.inventory.hosts import Host
 from kbpg.services.docker import KEEPALIVED_CONTAINER, is_container_running, signal_container_command
 from kbpg.services.files import combined_digest
@@ -38,6 +27,7 @@ from kbpg.steps.resources.files import Directory, File
 from kbpg.steps.resources.image import Images
 from kbpg.steps.resources.probe import Probe
 from kbpg.steps.resources.rolling import OneProxyAtATime
+from kbpg.steps.stage_list import on_cluster, on_controller, on_host
 
 SCRIPT = "supervise.sh"
 SCRIPT_REVISION = "2"
@@ -59,16 +49,11 @@ def stages(context: Context) -> Sequence[Stage]:
     proxies = [_resources(context, host, address) for host in context.inventory.proxies]
     probe = _one_holder_probe(context, address)
     return (
-        Stage(
-            "keepalived image", (Placed(CONTROLLER, Images(KEEPALIVED, [keepalived_image(context)], names)),)
-        ),
+        Stage("keepalived image", on_controller(Images(KEEPALIVED, [keepalived_image(context)], names))),
         # The proxy with the address must advertise to a new one before that starts, or both would take it
         Stage("keepalived peers", tuple(item for proxy in proxies for item in proxy.configuration)),
         Stage(KEEPALIVED, tuple(proxy.container for proxy in proxies), OneProxyAtATime(lambda name: probe)),
-        Stage(
-            "virtual IP address",
-            (Placed(CLUSTER, probe), Placed(CLUSTER, _reachable_probe(context, address))),
-        ),
+        Stage("virtual IP address", on_cluster(probe, _reachable_probe(context, address))),
     )
 
 
@@ -127,7 +112,7 @@ def _resources(context: Context, host: Host, address: str) -> _ProxyResources:
     )
     loaded = LoadedConfiguration(config, KEEPALIVED_CONTAINER, _reload, [file])
     return _ProxyResources(
-        configuration=[Placed(host.name, each) for each in (Directory(directory), script, file, loaded)],
+        configuration=on_host(host.name, Directory(directory), script, file, loaded),
         container=Placed(host.name, KeepalivedContainer(spec, config, address)),
     )
 

@@ -7,7 +7,7 @@ from functools import partial
 from kbpg.credentials.rotation import ROTATABLE_PASSWORDS
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CLUSTER, Placed, Resource, Stage, State, Step
+from kbpg.engine.model import Placed, Resource, Stage, State, Step
 from kbpg.inventory.types import POOLER_ROLE
 from kbpg.services.sql_facts import RolesFact
 from kbpg.steps import CORE_STEPS, all_steps, s02_patroni, s04_pgbouncer, s05_pgvector
@@ -17,6 +17,7 @@ from kbpg.steps.resources.files import File
 from kbpg.steps.resources.patroni import not_paused_stage
 from kbpg.steps.resources.probe import Probe
 from kbpg.steps.selection import StageId, select_stages
+from kbpg.steps.stage_list import on_cluster, on_host, per_host
 
 REPLAY_DEADLINE = 10.0
 """Seconds for the replicas to replay a new verifier while clients are paused: half the limit of the pause. A
@@ -38,16 +39,11 @@ def db_host_password_stages(
 ) -> Sequence[Stage]:
     """Return the stages for the roles that the db hosts themselves log in with, and Patroni's files."""
     every = s02_patroni.stages(context)
-    files = tuple(
-        Placed(host.name, file)
-        for host in context.inventory.db
-        for file in patroni_file_resources(context, host)
-    )
     return [
         not_paused_stage(context),
         *select_stages(every, (*REQUIREMENT_STAGES, *role_stages)),
         *select_stages(every, (), (StageId.ETCD_USER,)),
-        Stage("files", files),
+        Stage("files", per_host(context, context.inventory.db, patroni_file_resources)),
         *select_stages(every, RELOAD_STAGES, (StageId.FORMER_ETCD_USERS,)),
     ]
 
@@ -59,7 +55,7 @@ def patroni_files_step(host: str, *, previous: bool = False) -> Step:
         if previous and context.credentials.previous:
             context = replace(context, credentials=context.credentials.previous)
         files = patroni_file_resources(context, context.inventory.host(host))
-        return (Stage("files", tuple(Placed(host, file) for file in files)),)
+        return (Stage("files", on_host(host, *files)),)
 
     return Step(2, "patroni", f"Patroni's files on {host}", stages)
 
@@ -75,7 +71,7 @@ def pgbouncer_password_stages(context: Context) -> Sequence[Stage]:
     The reload does not wait for the replicas: a lagging one must not keep PgBouncer from connecting to the primary.
     """
     (role,) = select_stages(s04_pgbouncer.stages(context), (StageId.ROLE,))
-    seen = Stage("role on every node", (Placed(CLUSTER, _verifier_replicated_probe(context)),))
+    seen = Stage("role on every node", on_cluster(_verifier_replicated_probe(context)))
     return (role, Stage("reload", _pgbouncer_resources(context, LoadedConfiguration)), seen)
 
 
