@@ -5,7 +5,7 @@ import re
 import ssl
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kbpg.cluster.consensus_members import read_consensus
 from kbpg.common.errors import ConnectionLost, HostError, LockLost, NotConverged, Refused
@@ -21,12 +21,9 @@ from kbpg.services.consensus import consensus_store
 from kbpg.services.etcd import NO_SPACE_ALARM
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import REST_USER, ConfigFact
+from kbpg.services.quorum import Consensus
 from kbpg.services.running_config import PatroniInUseFact
 from kbpg.services.tls_change import is_plaintext_allowed
-
-if TYPE_CHECKING:
-    from kbpg.services.quorum import Consensus
-
 
 UNAUTHORIZED = 401
 UNCERTAIN_STATUSES = (409, 503)

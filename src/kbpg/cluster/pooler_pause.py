@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 lazy import psycopg
 
@@ -24,6 +23,7 @@ from kbpg.common.parallel import parallel_map, run_in_background
 from kbpg.common.phases import Begins, Phase, Progress
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
+from kbpg.engine.options import Options
 from kbpg.engine.transport import sql
 from kbpg.engine.transport.host import BackgroundProcess, Writer
 from kbpg.services import pgbouncer
@@ -36,10 +36,6 @@ from kbpg.services.docker import (
 from kbpg.services.layout import HAPROXY, PGBOUNCER
 from kbpg.services.pgbouncer import ProcessConsole
 from kbpg.services.state_file import PAUSE_STATE
-
-if TYPE_CHECKING:
-    from kbpg.engine.options import Options
-
 
 # --- Pause guard ---
 # A script on each proxy that resumes PgBouncer if kbpg dies or the pause lasts too long. It starts before PAUSE and

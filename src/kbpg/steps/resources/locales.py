@@ -3,9 +3,8 @@
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-lazy from psycopg.sql import SQL, Literal
+lazy from psycopg.sql import SQL, Composed, Literal
 
 from kbpg.common.errors import NotConverged
 from kbpg.engine.facts import Facts, NotKnown, ShellFact
@@ -14,9 +13,6 @@ from kbpg.engine.transport.host import Output
 from kbpg.inventory.model import ICU_PREFIX, Inventory
 from kbpg.services.docker import ImagesFact
 from kbpg.steps.resources.container import ONE_OFF_OPTIONS
-
-if TYPE_CHECKING:
-    from psycopg.sql import Composed
 
 BUILTIN_LOCALES = frozenset({"C", "POSIX", "C.UTF-8", "C.utf8"})
 """Locales that are part of the C library."""
