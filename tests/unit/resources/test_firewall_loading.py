@@ -373,12 +373,13 @@ def test_step_loads_rules_before_saving_them_and_removes_the_unit_first() -> Non
 def test_preflight_requires_nftables_for_a_managed_firewall(
     settings: str, rules: LoadedRules, debian: bool, says: str | None
 ) -> None:
-    inventory = context(settings).inventory
+    given = context(settings)
+    inventory = given.inventory
     name = "debian" if debian else "rocky"
     system = System(name, "", name.title(), "x86_64", debian, "26.1.5", "", "chronyd", 1_048_576)
     needs = HostRequirements(DB_CONTAINERS, (), {}, ())
     problem = check(
-        PreflightSubject(inventory, inventory.host("db-1"), needs, knowing(rules=rules, system=system))
+        PreflightSubject(inventory, inventory.host("db-1"), needs, knowing(rules=rules, system=system), given)
     )
     assert (says in problem.text) if says and problem else problem is None
     assert (problem is None) == (says is None)

@@ -26,11 +26,10 @@ from kbpg.services.external_etcd import (
     combine_results,
 )
 from kbpg.services.files import FileState
-from kbpg.services.patroni import NodeStatus
+from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.running_config import _parse_secrets_file
 from kbpg.steps.node import patroni_container_spec, render_patroni_config, render_patroni_secrets
 from kbpg.steps.resources.external_etcd import ExternalEtcdKeys
-from kbpg.steps.resources.preflight.data import patroni_node_fact
 
 VIEW = ExternalEtcdView(None, True, 2, 9, 0, {})
 HTTPS = "https://192.0.2.31:2379"
@@ -132,7 +131,7 @@ def keys_problem(view, *, store="external-etcd", identifier="7", primary=None, l
             record.key: replace(file, text=ConsensusRecord(store).to_text()),
             ownership.key: replace(file, text=f'{{"cluster": "kb", "system_identifier": "{identifier}"}}'),
             data_directory_fact(given.inventory).key: DataState("/data", bool(identifier), "16", identifier),
-            patroni_node_fact(given.inventory).key: (
+            NodeFact(given.inventory.ports.patroni).key: (
                 NodeStatus("running", "primary", 1, "4", identifier, False, False, False, ())
                 if name == primary
                 else NotKnown("refused")

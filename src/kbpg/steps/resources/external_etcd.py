@@ -6,7 +6,7 @@ from kbpg.engine.model import Requirement
 from kbpg.services.consensus_record import find_record, record_facts
 from kbpg.services.data_directory import Ownership, cluster_record_fact, data_directory_fact
 from kbpg.services.external_etcd import ExternalEtcdFact, ExternalEtcdView
-from kbpg.steps.resources.preflight.data import patroni_node_fact
+from kbpg.services.patroni import NodeFact
 
 MANUAL = "docs/etcd.md#use-an-existing-etcd"
 
@@ -41,7 +41,7 @@ class ExternalEtcdKeys(Requirement):
         inventory = context.inventory
         self._record = cluster_record_fact(inventory)
         self._data = data_directory_fact(inventory)
-        self._node = patroni_node_fact(inventory)
+        self._node = NodeFact(inventory.ports.patroni)
         self.facts = (self._view, self._data, self._node, *record_facts(context))
 
     def problem(self, facts: Facts) -> list[str]:

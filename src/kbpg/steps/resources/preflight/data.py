@@ -66,7 +66,7 @@ def check_data_directory(subject: PreflightSubject) -> PreflightProblem | None:
             f"set cluster.namespace: {namespace or 'null'}",
         )
     if why is None:
-        if is_partly_adopted(subject) and subject.context is not None and not subject.adopting:
+        if is_partly_adopted(subject) and not subject.adopting:
             hint = f"run {ADOPT_COMMAND} to finish the adoption"
             return PreflightProblem("the cluster is only partly adopted", hint)
         return None
@@ -98,7 +98,7 @@ def check_data_directory(subject: PreflightSubject) -> PreflightProblem | None:
     if not record.cluster and seen.path == data_directory_fact(inventory).mount:
         hint = f"{leave}; to adopt its cluster, first move it into pgdata ({PREPARATION_GUIDE})"
         return PreflightProblem(why, hint, detail)
-    if not (subject.context and has_unrecorded_data(inventory, subject.facts, subject.host.name)):
+    if not has_unrecorded_data(inventory, subject.facts, subject.host.name):
         return PreflightProblem(why, leave, detail)
     check = AdoptionCheck(subject.context, subject.facts)
     if not (check.has_primary or subject.adopting):
@@ -158,18 +158,14 @@ def check_system_identifiers(subject: PreflightSubject) -> PreflightProblem | No
     )
 
 
-def patroni_node_fact(inventory: Inventory) -> NodeFact:
-    return NodeFact(inventory.ports.patroni)
-
-
 def _find_outage(subject: PreflightSubject) -> Outage | None:
     """Return None unless the cluster has been initialized, and no node reports itself as its primary."""
     context, facts = subject.context, subject.facts
     records = subject.get_fact_by_host(cluster_record_fact(subject.inventory), db=True).values()
     recorded = {Ownership.from_record(record.text).system_identifier for record in records if record} - {""}
-    nodes = subject.get_fact_by_host(patroni_node_fact(subject.inventory), db=True).values()
+    nodes = subject.get_fact_by_host(NodeFact(subject.inventory.ports.patroni), db=True).values()
     has_primary = any(node.is_primary and node.system_identifier in recorded for node in nodes)
-    if context is None or not recorded or has_primary:
+    if not recorded or has_primary:
         return None
     unreachable = frozenset(name for name in context.host_names if facts.get_error(SystemFact(), name))
     return OutageReader(context, facts, unreachable).read()
@@ -195,7 +191,7 @@ def check_no_hidden_cluster(subject: PreflightSubject) -> PreflightProblem | Non
     A host gets its record before its container, so a container without a record has lost its files.
     """
     context = subject.context
-    if context is None or subject.host.name != subject.inventory.first_db.name:
+    if subject.host.name != subject.inventory.first_db.name:
         return None
     if is_cluster_initialized(context, subject.facts):
         return None

@@ -63,13 +63,13 @@ class HostRequirements:
 
 @dataclass(frozen=True)
 class PreflightSubject:
-    """A host, its requirements and the gathered facts. `context` is set when a whole cluster is checked."""
+    """A host, its requirements and the gathered facts."""
 
     inventory: Inventory
     host: Host
     needs: HostRequirements
     facts: Facts
-    context: Context | None = None
+    context: Context
     adopting: bool = False
 
     def get_fact[T](self, fact: Fact[T]) -> T:
@@ -78,7 +78,7 @@ class PreflightSubject:
 
     def is_excluded(self, name: str) -> bool:
         """Return whether a host belongs to the other cluster of an upgrade."""
-        return bool(self.context and self.context.sibling and name in self.context.sibling.hosts)
+        return bool(self.context.sibling and name in self.context.sibling.hosts)
 
     def get_fact_by_host[T](self, fact: Fact[T], *, db: bool = False) -> dict[str, T]:
         """Return the fact's value by host name, for all hosts (or db hosts) on which it is known."""
