@@ -26,10 +26,6 @@ class TablespaceSizesFact(ShellFact[dict[str, int]]):
     live = True
 
     @property
-    def key(self) -> str:
-        return f"tablespace sizes:{self.version}:{self.pgdata}"
-
-    @property
     def script(self) -> str:
         return (
             f'for link in {shlex.quote(self.pgdata)}/pg_tblspc/*; do [ -L "$link" ] || continue; '

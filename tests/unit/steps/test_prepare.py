@@ -22,7 +22,7 @@ from kbpg.engine.transport.host import Output
 from kbpg.inventory.load import parse
 from kbpg.services.machine import System, SystemFact
 from kbpg.steps.resources import system
-from kbpg.steps.resources.files import DataDirectory, DataDirectoryOwner
+from kbpg.steps.resources.files import DataDirectory, DataDirectoryFact, DataDirectoryOwner
 from kbpg.steps.resources.preflight.resource import Preflight
 from kbpg.steps.resources.system import (
     Docker,
@@ -140,7 +140,7 @@ def test_the_preflight_never_fixes() -> None:
 
 
 def owner(found: DataDirectory | None) -> tuple[DataDirectoryOwner, Facts]:
-    return DataDirectoryOwner("/d", uid=999, gid=999), knowing("data directory:/d", found)
+    return DataDirectoryOwner("/d", uid=999, gid=999), knowing(DataDirectoryFact("/d", 999).key, found)
 
 
 def test_no_data_directory_is_fine() -> None:

@@ -54,10 +54,6 @@ class DataDirectoryFact(ShellFact[DataDirectory | None]):
     uid: int
 
     @property
-    def key(self) -> str:
-        return f"data directory:{self.path}"
-
-    @property
     def script(self) -> str:
         """Files that PostgreSQL removes during the scan are not an error."""
         path = shlex.quote(self.path)
