@@ -75,10 +75,7 @@ class PostgresStatus:
 class PostgresFact(SqlFact[PostgresStatus]):
     login: Login
     live = True
-
-    @property
-    def query(self) -> str:
-        return f"""
+    query = f"""
 select recovering, current_setting('server_version'), current_setting('synchronous_standby_names'),
        current_setting('synchronous_commit'), case when recovering then pg_is_wal_replay_paused() end,
        application_name, state, sync_state,

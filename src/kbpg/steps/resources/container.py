@@ -689,14 +689,12 @@ class MemoryCgroupFact(ShellFact[bool]):
     Docker's pkg/sysinfo reads the same file (cgroup2_linux.go) or checks the same mount (sysinfo_linux.go).
     """
 
-    @property
-    def script(self) -> str:
-        """Uses shell builtins only."""
-        return (
-            "cd /sys/fs/cgroup 2>/dev/null || exit 0; if [ -r cgroup.controllers ]; then "
-            'read -r found <cgroup.controllers; case " $found " in *" memory "*) echo yes;; esac; '
-            "elif [ -d memory ]; then echo yes; fi"
-        )
+    # Uses shell builtins only
+    script = (
+        "cd /sys/fs/cgroup 2>/dev/null || exit 0; if [ -r cgroup.controllers ]; then "
+        'read -r found <cgroup.controllers; case " $found " in *" memory "*) echo yes;; esac; '
+        "elif [ -d memory ]; then echo yes; fi"
+    )
 
     def parse(self, output: Output) -> bool:
         return output.stdout.strip() == "yes"

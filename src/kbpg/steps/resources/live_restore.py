@@ -55,21 +55,18 @@ class DaemonFileFact(ShellFact[DaemonFile | None]):
     """The running daemon's configuration file; None if no daemon is running."""
 
     key = "daemon.json"
-
-    @property
-    def script(self) -> str:
-        """Print the daemon's pid and command line, and the file, following symbolic links."""
-        return (
-            "pid=; { read -r pid </run/docker.pid || :; } 2>/dev/null; "
-            '[ "$pid" ] && [ -r "/proc/$pid/cmdline" ] || { pid=; for p in /proc/[0-9]*; do '
-            '{ read -r c <"$p/comm"; } 2>/dev/null && [ "$c" = dockerd ] && pid=${p#/proc/} && break; done; }; '
-            f'[ "$pid" ] || exit {_NO_DAEMON}; '
-            'echo "pid=$pid"; all=$(tr "\\000" "\\n" <"/proc/$pid/cmdline"); '
-            'printf "%s\\n" "$all" | sed "s/^/word=/"; '
-            'f=$(printf "%s\\n" "$all" | sed -n "s/^--config-file=//p; /^--config-file$/{n;p;}"); '
-            'f=${f:-/etc/docker/daemon.json}; real=$(readlink -f "$f"); f=${real:-$f}; echo "path=$f"; '
-            '[ ! -e "$f" ] || { stat --printf "owner=%u:%g\\nmode=%a\\n" "$f"; echo "content=$(base64 -w 0 "$f")"; }'
-        )
+    # Print the daemon's pid and command line, and the file, following symbolic links
+    script = (
+        "pid=; { read -r pid </run/docker.pid || :; } 2>/dev/null; "
+        '[ "$pid" ] && [ -r "/proc/$pid/cmdline" ] || { pid=; for p in /proc/[0-9]*; do '
+        '{ read -r c <"$p/comm"; } 2>/dev/null && [ "$c" = dockerd ] && pid=${p#/proc/} && break; done; }; '
+        f'[ "$pid" ] || exit {_NO_DAEMON}; '
+        'echo "pid=$pid"; all=$(tr "\\000" "\\n" <"/proc/$pid/cmdline"); '
+        'printf "%s\\n" "$all" | sed "s/^/word=/"; '
+        'f=$(printf "%s\\n" "$all" | sed -n "s/^--config-file=//p; /^--config-file$/{n;p;}"); '
+        'f=${f:-/etc/docker/daemon.json}; real=$(readlink -f "$f"); f=${real:-$f}; echo "path=$f"; '
+        '[ ! -e "$f" ] || { stat --printf "owner=%u:%g\\nmode=%a\\n" "$f"; echo "content=$(base64 -w 0 "$f")"; }'
+    )
 
     def parse(self, output: Output) -> DaemonFile | None:
         if output.status == _NO_DAEMON:
