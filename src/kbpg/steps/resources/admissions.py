@@ -81,8 +81,13 @@ class NoAccidentalAdmission(Requirement):
     """
 
     id = "admitted logins"
+    cause = "the firewall, PostgreSQL, PgBouncer and the roles change one after the other, and would meanwhile admit"
+    hint = (
+        "use two runs: first add the new restriction, then remove the old one. If they exclude each other, "
+        "give the role login: false in the first run"
+    )
 
-    def __init__(self, context: Context, *, adopting: bool) -> None:
+    def __init__(self, context: Context, *, adopting: bool = False) -> None:
         paths = host_paths(context)
         self._context = context
         self._adopting = adopting
@@ -124,18 +129,12 @@ class NoAccidentalAdmission(Requirement):
         ]
         own = {LOOPBACK, *(host.address for site in self._context.inventory.sites for host in site.hosts)}
         found = find_admissions(cases, ignored_addresses=own, tls_only=True)
-        return self._describe_problem(found) if found else []
+        if not found:
+            return []
+        return [self.cause, *(f"  {each}" for each in found), f"hint: {self.hint}"]
 
     def _rules_meanwhile(self, transition: Transition, facts: Facts) -> Iterator[Rules]:
         return transition.intermediate_rules(in_order=not self._context.scope.is_limited)
-
-    def _describe_problem(self, found: Sequence[Admission]) -> list[str]:
-        return [
-            "the firewall, PostgreSQL, PgBouncer and the roles change one after the other, and would meanwhile admit",
-            *(f"  {each}" for each in found),
-            "hint: use two runs: first add the new restriction, then remove the old one. If they exclude each "
-            "other, give the role login: false in the first run",
-        ]
 
     # --- Routes ---
 
@@ -222,9 +221,11 @@ class NoAdmissionByPartialRun(NoAccidentalAdmission):
     """The same for a run of only some steps, such as one that would create a role without its rule."""
 
     id = "logins admitted by a partial run"
+    cause = "this command would apply only some of the inventory's access changes, and so admit"
+    hint = "run kbpg apply-all first"
 
     def __init__(self, context: Context, parts: Collection[RulePart], *, lists_admissions: bool) -> None:
-        super().__init__(context, adopting=False)
+        super().__init__(context)
         self._parts = parts
         self._lists_admissions = lists_admissions
 
@@ -234,13 +235,6 @@ class NoAdmissionByPartialRun(NoAccidentalAdmission):
     def _rules_meanwhile(self, transition: Transition, facts: Facts) -> Iterator[Rules]:
         return transition.partly_applied_rules(self._parts)
 
-    def _describe_problem(self, found: Sequence[Admission]) -> list[str]:
-        return [
-            "this command would apply only some of the inventory's access changes, and so admit",
-            *(f"  {each}" for each in found),
-            "hint: run kbpg apply-all first",
-        ]
-
 
 class NoAdmissionOutsideLimit(NoAccidentalAdmission):
     """The same for the end of a run with --host: the roles change on all hosts, but their rules only on some.
@@ -249,9 +243,8 @@ class NoAdmissionOutsideLimit(NoAccidentalAdmission):
     """
 
     id = "logins admitted outside the limit"
-
-    def __init__(self, context: Context) -> None:
-        super().__init__(context, adopting=False)
+    cause = "roles change on all hosts, but those outside --host keep their access rules, and so would admit"
+    hint = "run kbpg apply-all without --host, or postpone the change to this role until that is possible"
 
     def admissions(self, facts: Facts) -> Sequence[Admission]:
         return ()  # step 01 lists them
@@ -270,13 +263,6 @@ class NoAdmissionOutsideLimit(NoAccidentalAdmission):
 
     def _unread_outside_limit(self, facts: Facts, fact: Fact[object], names: Iterable[str]) -> list[str]:
         return [name for name in names if name not in self._context.scope and facts.get_error(fact, name)]
-
-    def _describe_problem(self, found: Sequence[Admission]) -> list[str]:
-        return [
-            "roles change on all hosts, but those outside --host keep their access rules, and so would admit",
-            *(f"  {each}" for each in found),
-            "hint: run kbpg apply-all without --host, or postpone the change to this role until that is possible",
-        ]
 
 
 def _desired_roles(inventory: Inventory, present: Roles, groups: Mapping[str, Sequence[str]]) -> Roles:
