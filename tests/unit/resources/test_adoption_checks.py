@@ -16,7 +16,7 @@ from kbpg.steps.resources.adoption import (
     AdoptionCheck,
     directory_contains,
     hba_allows_replication,
-    mount_sources,
+    is_mounted,
     to_host_path,
 )
 from kbpg.steps.resources.databases import databases_fact
@@ -222,6 +222,8 @@ def test_mounts_are_read_from_binds_and_mounts() -> None:
     assert to_host_path(mounted, "/var/lib/pg/data") == "/srv/pg/data"
     assert to_host_path(mounted, "/a") == "/srv/a"
     assert to_host_path(mounted, "/elsewhere") == ""
-    assert mount_sources(container) == ["/srv/a", "/srv/b"]
+    assert is_mounted(container, "/srv/a")
+    assert is_mounted(container, "/srv/b/data")
+    assert not is_mounted(container, "/srv")
     assert directory_contains("/opt/keybuzz", MOUNT)
     assert not directory_contains("/opt/key", MOUNT)

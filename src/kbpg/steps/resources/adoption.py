@@ -134,7 +134,7 @@ class AdoptionCheck:
                 f"the primary {leader} has system identifier {lead}, but the data directory here does not match: "
                 f"{why or mine or 'no identifier found'}"
             )
-        owner, _ = self._get_fact_or_reason(self._data_owner_fact, host)
+        owner = self.facts.get_or_none(self._data_owner_fact, host)
         if owner and (owner.owner != OWNER or owner.stranger):
             yield (
                 f"the data directory is owned by {owner.owner}; kbpg's image needs all its files owned by {OWNER}: "
@@ -154,7 +154,7 @@ class AdoptionCheck:
 
     def _check_mounts(self, host: str, container: Mapping[str, Any]) -> Iterator[str]:
         """Check that PostgreSQL runs on the expected directory: a stale copy has the same system identifier."""
-        if not any(directory_contains(source, self._data_mount_path) for source in mount_sources(container)):
+        if not is_mounted(container, self._data_mount_path):
             yield f"container {PATRONI} does not mount {self._data_mount_path}"
             return
         rows, why = self._get_fact_or_reason(self._data_directory_setting_fact, host)
@@ -164,7 +164,7 @@ class AdoptionCheck:
             yield f"PostgreSQL must use the data directory {self._pgdata}; found: {actual}"
         files = self.facts.get_or_none(self._raft_files_fact, host)
         raft = self._raft_files_fact.path
-        if files and not any(directory_contains(source, raft) for source in mount_sources(container)):
+        if files and not is_mounted(container, raft):
             yield f"{raft} contains files that the container does not use: move them elsewhere"
 
     def _check_cluster(self, leader: str) -> Iterator[str]:
@@ -204,7 +204,7 @@ class AdoptionCheck:
         self, leader: str, streaming: Mapping[str, StreamingReplica]
     ) -> Iterator[str]:
         """Check that the primary accepts kbpg's replication user, which the first replaced replica connects as."""
-        rules, _ = self._get_fact_or_reason(self._hba_rules_fact, leader)
+        rules = self.facts.get_or_none(self._hba_rules_fact, leader)
         if rules is None or {each.user for each in streaming.values()} == {REPLICATION_USER}:
             return
         for host in self.context.inventory.db:
@@ -231,25 +231,29 @@ class AdoptionCheck:
             yield f"{name}: Raft has no quorum or a member is unreachable; see kbpg consensus status"
 
 
-def mount_sources(container: Mapping[str, Any]) -> list[str]:
-    """Return the host directories that a container mounts, from both `Mounts` and `Binds`."""
-    mounts = [str(mount.get("Source") or "") for mount in container.get("Mounts") or ()]
-    binds = [str(bind).split(":")[0] for bind in (container.get("HostConfig") or {}).get("Binds") or ()]
-    return [source for source in dict.fromkeys([*mounts, *binds]) if source]
+def _mounts(container: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield each mount's directory on the host and in the container, from both `Mounts` and `Binds`."""
+    for mount in container.get("Mounts") or ():
+        yield str(mount.get("Source") or ""), str(mount.get("Destination") or "")
+    for bind in (container.get("HostConfig") or {}).get("Binds") or ():
+        source, _, rest = str(bind).partition(":")
+        yield source, rest.partition(":")[0]
+
+
+def is_mounted(container: Mapping[str, Any], host_path: str) -> bool:
+    return any(source and directory_contains(source, host_path) for source, _ in _mounts(container))
 
 
 def to_host_path(container: Mapping[str, Any], path: str) -> str:
     """Translate a path inside the container to the host's path; "" if it is not in a mount."""
-    pairs = [
-        (str(each.get("Destination") or ""), str(each.get("Source") or ""))
-        for each in container.get("Mounts") or ()
+    inside = [
+        (source, target)
+        for source, target in _mounts(container)
+        if target and directory_contains(target, path)
     ]
-    binds = (container.get("HostConfig") or {}).get("Binds") or ()
-    pairs += [(parts[1], parts[0]) for bind in binds if len(parts := str(bind).split(":")) > 1]
-    inside = [(target, source) for target, source in pairs if target and directory_contains(target, path)]
     if not inside:
         return ""
-    target, source = max(inside, key=lambda pair: len(pair[0]))
+    source, target = max(inside, key=lambda pair: len(pair[1]))
     return source.rstrip("/") + path[len(target.rstrip("/")) :]
 
 

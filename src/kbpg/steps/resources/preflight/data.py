@@ -25,12 +25,7 @@ from kbpg.services.layout import CONTAINER_DATA_PATH, PATRONI, Layout
 from kbpg.services.machine import SystemFact
 from kbpg.services.missing_data import find_unmounted_volume
 from kbpg.services.patroni import NodeFact
-from kbpg.steps.resources.adoption import (
-    PREPARATION_GUIDE,
-    AdoptionCheck,
-    directory_contains,
-    mount_sources,
-)
+from kbpg.steps.resources.adoption import PREPARATION_GUIDE, AdoptionCheck, is_mounted
 from kbpg.steps.resources.identity import immutable_ports, is_adoption_in_progress, is_cluster_initialized
 from kbpg.steps.resources.preflight.subject import PreflightProblem, PreflightSubject
 
@@ -237,9 +232,8 @@ def _data_mount_source(container: Mapping[str, Any], mount: str) -> str:
 
     A container that was started by hand may mount it at another path, or mount a parent directory.
     """
-    if LABEL_SPEC not in ((container.get("Config") or {}).get("Labels") or {}) and any(
-        directory_contains(source, mount) for source in mount_sources(container)
-    ):
+    labels = (container.get("Config") or {}).get("Labels") or {}
+    if LABEL_SPEC not in labels and is_mounted(container, mount):
         return mount
     binds = (container.get("HostConfig") or {}).get("Binds") or []
     mounts = [bind.split(":") for bind in binds]
