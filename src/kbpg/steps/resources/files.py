@@ -187,6 +187,11 @@ Content = bytes | Callable[[Facts], bytes]
 Sources = Sequence[tuple[str, Fact[object]]]
 
 
+def changed_lines(old: Sequence[str], new: Sequence[str]) -> list[str]:
+    lines = list(difflib.unified_diff(old, new, lineterm="", n=0))[2:]
+    return [line for line in lines if not line.startswith("@@")]
+
+
 class File(Resource):
     """A file whose content is given, or computed by a pure function from the facts in `sources`.
 
@@ -229,7 +234,7 @@ class File(Resource):
         self.facts = (self._fact,)
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        return [(place, self._fact), *self._sources]
+        return [*((place, fact) for fact in self.facts), *self._sources]
 
     def desired_content(self, facts: Facts) -> bytes:
         """Return the desired content. Raises `NotKnown`."""
@@ -269,12 +274,7 @@ class File(Resource):
         hidden = self.secret or isinstance(change.want, Absent) or "content" not in change.changed_keys()
         if hidden or found is None or found.text is None:
             return change.diff_lines()
-        lines = list(
-            difflib.unified_diff(
-                found.text.splitlines(), self.desired_content(facts).decode().splitlines(), lineterm="", n=0
-            )
-        )[2:]
-        shown = [line for line in lines if not line.startswith("@@")]
+        shown = changed_lines(found.text.splitlines(), self.desired_content(facts).decode().splitlines())
         more = [f"… {len(shown) - MAX_DIFF_LINES} more lines"] if len(shown) > MAX_DIFF_LINES else []
         return change.diff_lines(without="content") + shown[:MAX_DIFF_LINES] + more
 

@@ -1,6 +1,5 @@
 """Firewall rules: kbpg's own nftables table matches the inventory, or does not exist."""
 
-import difflib
 import hashlib
 import json
 import re
@@ -31,6 +30,7 @@ from kbpg.inventory.pooler_processes import (
 from kbpg.services.files import content_digest
 from kbpg.services.layout import Layout
 from kbpg.services.templates import render
+from kbpg.steps.resources.files import changed_lines
 
 # --- Rules from the inventory ---
 
@@ -508,10 +508,7 @@ class FirewallRules(Resource):
         found = facts.get_or_none(self._fact)
         if lines or found is None:
             return lines or change.diff_lines()
-        unified = difflib.unified_diff(
-            found.lines or (), expected_rule_lines(self._guarded or ()), n=0, lineterm=""
-        )
-        return [line for line in [*unified][2:] if not line.startswith("@@")]
+        return changed_lines(found.lines or (), expected_rule_lines(self._guarded or ()))
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         if isinstance(change.want, Absent):

@@ -16,7 +16,7 @@ from typing import Any
 
 from kbpg.common.errors import NotConverged
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact
+from kbpg.engine.facts import Facts, NotKnown, ShellFact
 from kbpg.engine.model import ABSENT, Change, Impact, Runtime, Undo, Want
 from kbpg.engine.transport.host import Output
 from kbpg.inventory.types import POOLER_ROLE
@@ -108,9 +108,6 @@ class AuthUserEntry(File):
         )
         self.listed = UserlistFact(path)
         self.facts = (self._fact, self.listed)
-
-    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        return [*super().required_facts(place, context), (place, self.listed)]
 
     def want(self, facts: Facts) -> Want:
         return {"content": "matches", "owner": self.owner, "mode": f"{self.mode:04o}"}
