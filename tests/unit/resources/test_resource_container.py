@@ -49,8 +49,6 @@ SPEC = ContainerSpec(
     tmpfs=("/run/app:size=1m",),
     restart_for="192.0.2.1:7000",
     user="999:999",
-    read_only=True,
-    cap_drop=("ALL",),
     pids_limit=256,
     open_files=20_000,
     health=DockerHealthCheck("app --ping"),

@@ -84,8 +84,6 @@ def log_tail_script(name: str, lines: int) -> str:
 
 NO_NEW_PRIVILEGES = "no-new-privileges"
 NO_HEALTH_CHECK = "disabled"
-ALL_CAPABILITIES = ("ALL",)
-"""Drop every capability: services that run as 999:999 and listen above port 1023 need none."""
 PROXY_PIDS_LIMIT = 1024
 """Limit on processes and threads in a proxy's container. PgBouncer has one thread. HAProxy has one per core, at most
 64 in one thread group (its manual, `nbthread`), and an old worker keeps its threads while it has connections. This
@@ -224,8 +222,6 @@ class ContainerSpec:
     tmpfs: tuple[str, ...] = ()
     restart_for: str = ""
     user: str = OWNER
-    read_only: bool = True
-    cap_drop: tuple[str, ...] = ALL_CAPABILITIES
     pids_limit: int = PROXY_PIDS_LIMIT
     health: DockerHealthCheck | None = None
     memory: int = 0
@@ -263,8 +259,8 @@ class ContainerSpec:
     def _restriction_options(self) -> list[str]:
         """Return the options for restrictions and the health check; unset ones are omitted, also from `digest`."""
         options = [f"--user={self.user}"] if self.user else []
-        options += ["--read-only"] if self.read_only else []
-        options += [f"--cap-drop={name}" for name in self.cap_drop]
+        # Services that run as 999:999 and listen above port 1023 need no capability
+        options += ["--read-only", "--cap-drop=ALL"]
         options += [f"--cap-add={name}" for name in self.cap_add]
         options += [f"--pids-limit={self.pids_limit}"] if self.pids_limit else []
         options += [f"--cpu-shares={self.cpu_shares}"] if self.cpu_shares else []
@@ -295,8 +291,8 @@ class ContainerSpec:
             "stop_timeout": self.stop_timeout,
             "privileged": False,
             "user": self.user,
-            "read_only": self.read_only,
-            "cap_drop": " ".join(sorted(self.cap_drop)),
+            "read_only": True,
+            "cap_drop": "ALL",
             "cap_add": " ".join(sorted(self.cap_add)),
             "security_opt": NO_NEW_PRIVILEGES,
             "pids_limit": self.pids_limit,
