@@ -92,17 +92,17 @@ class Pull:
         return read_inventory_bytes(file) if os.path.lexists(file) else b""
 
     def _add_shared_file(self, file: Path, text: str) -> None:
-        if _real(file) in map(_real, self.texts):
+        if file.resolve() in map(Path.resolve, self.texts):
             raise KbpgError(f"the recorded site.shared names an inventory, {file}")
         self.texts[file] = text
 
     def _validate(self, file: Path) -> Inventory:
         """The paths are taken from the result, so that no way of writing a key escapes the check."""
-        contents = {_real(path): self._local.reveal_in(text).encode() for path, text in self.texts.items()}
-        site = parse_site(contents[_real(file)], file, contents)
+        contents = {path.resolve(): self._local.reveal_in(text).encode() for path, text in self.texts.items()}
+        site = parse_site(contents[file.resolve()], file, contents)
         root = site.sources.root
         for loc, value in local_paths(root).items():
-            path = _real(_resolve(file, value))
+            path = _locate(file, value).resolve()
             if not (self._is_in_use(loc, path) or self._is_new_in_working_directory(loc, path)):
                 self.foreign_paths.append(ForeignPath(labelled_key(root, loc), path))
         return site
@@ -113,10 +113,10 @@ class Pull:
             _PEER_KEY: self._before.path,
             _CREDENTIALS_KEY: self._before.credentials_path,
         }
-        if loc in implied and path == _real(implied[loc]):
+        if loc in implied and path == implied[loc].resolve():
             return True
         return any(
-            key_names(own)[-2:] == key_names(loc)[-2:] and _real(_resolve(site.path, value)) == path
+            key_names(own)[-2:] == key_names(loc)[-2:] and _locate(site.path, value).resolve() == path
             for site in self._before.sites
             for own, value in local_paths(site.sources.root).items()
         )
@@ -127,7 +127,7 @@ class Pull:
             return False
         if loc[0] == "site" and path.suffix not in (".yaml", ".yml"):
             return False
-        directory = _real(self._before.directory)
+        directory = self._before.directory.resolve()
         if directory.parent.is_relative_to(Path.cwd()):  # the sites' directories are side by side
             directory = directory.parent
         return path.is_relative_to(directory) and not any(
@@ -146,9 +146,9 @@ class Pull:
             if node.value is None and {"build", "ssh"} & set(loc) and is_local_path(loc)
         }
         for loc, value in local_paths(root).items():
-            target = _resolve(self.inventory.path, value)
+            target = _locate(self.inventory.path, value)
             found[labelled_key(root, loc)] = (
-                value if _resolve(file, value) == target else _relative(target, file)
+                value if _locate(file, value) == target else _relative(target, file)
             )
         if file == self.inventory.shared_path and self.inventory.sources.shared:
             shared = parse_yaml(self.inventory.sources.shared)[0]
@@ -174,10 +174,10 @@ class Pull:
             loc: own.get(labelled_key(root, loc), None if loc in PERSONAL_KEYS else recorded)
             for loc, recorded in local_paths(root).items()
             if own.get(labelled_key(root, loc), recorded) is None
-            or not os.path.lexists(_resolve(file, recorded))
+            or not os.path.lexists(_locate(file, recorded))
         }
-        values[_PEER_KEY] = _relative(_real(self.inventory.path), file)
-        values[_CREDENTIALS_KEY] = _relative(_real(self.inventory.credentials_path), file)
+        values[_PEER_KEY] = _relative(self.inventory.path.resolve(), file)
+        values[_CREDENTIALS_KEY] = _relative(self.inventory.credentials_path.resolve(), file)
         return without_commands(replace_scalars(text, values))
 
     def _keep_local_value(self, key: tuple[str, ...]) -> None:
@@ -195,7 +195,7 @@ class Pull:
         node = self._before.sources.root.find(key)[1]
         if node is None or node.value is None:
             is_for_both_sites = key == _CREDENTIALS_KEY and file != self._before.path
-            return _relative(_real(self._before.credentials_path), file) if is_for_both_sites else None
+            return _relative(self._before.credentials_path.resolve(), file) if is_for_both_sites else None
         if key in COMMAND_KEYS:
             return command_placeholder(key)
         return self._own_paths(file)[".".join(key)] if is_local_path(key) else str(node.value)
@@ -208,20 +208,16 @@ def _value_in(text: str, key: Loc) -> object:
 
 def _shared_file(inventory: Path, text: str) -> Path | None:
     name = local_paths(parse_yaml(text)[0]).get(SHARED_KEY)
-    return _resolve(inventory, name) if name else None
+    return _locate(inventory, name) if name else None
 
 
-def _real(path: Path) -> Path:
-    return Path(os.path.realpath(path))
-
-
-def _resolve(file: Path, value: str) -> Path:
+def _locate(file: Path, value: str) -> Path:
     """The last name may be a symbolic link: other paths start from its directory, not from its target's."""
     if not value.isprintable():
         raise KbpgError(f"the recorded inventory has an invalid path: {value!a}")
     path = file.parent / expand_tilde(value)
-    return _real(path.parent) / path.name
+    return path.parent.resolve() / path.name
 
 
 def _relative(target: Path, file: Path) -> str:
-    return os.path.relpath(target, _real(file.parent))
+    return os.path.relpath(target, file.parent.resolve())
