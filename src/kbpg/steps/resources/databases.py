@@ -13,7 +13,7 @@ from kbpg.common.secret import Secret
 from kbpg.credentials import scram
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Condition, Fact, Facts, NotKnown
-from kbpg.engine.model import ABSENT, Change, Resource, Runtime, State, Want
+from kbpg.engine.model import ABSENT, Change, Requirement, Resource, Runtime, State, Want
 from kbpg.engine.transport.sql import Login
 from kbpg.inventory.extensions import extension_catalog
 from kbpg.inventory.model import OwnDatabase
@@ -417,7 +417,7 @@ class PublicPrivileges(PrimaryResource):
 # --- Objects that are not in the inventory ---
 
 
-class UnmanagedObjects(PrimaryResource):
+class UnmanagedObjects(Requirement, PrimaryResource):
     """Reports databases and roles that are not, or no longer, in the inventory. They are never dropped."""
 
     id = "unmanaged databases and roles"
@@ -428,14 +428,8 @@ class UnmanagedObjects(PrimaryResource):
         self._databases = databases_fact(context)
         self.facts = (self._roles, self._databases)
 
-    def want(self, facts: Facts) -> Want:
-        return {}
-
-    def have(self, facts: Facts) -> Want:
-        return {}
-
-    def fix(self, runtime: Runtime, change: Change) -> None:
-        raise Refused("databases and roles are never dropped")
+    def problem(self, facts: Facts) -> list[str]:
+        return []
 
     def list_databases_and_roles(self, facts: Facts) -> tuple[list[str], list[str]]:
         try:
