@@ -27,12 +27,7 @@ from kbpg.engine.options import Options
 from kbpg.engine.transport import sql
 from kbpg.engine.transport.host import BackgroundProcess, Writer
 from kbpg.services import pgbouncer
-from kbpg.services.docker import (
-    PROXY_CONTAINERS,
-    ContainersFact,
-    is_container_running,
-    signal_container_command,
-)
+from kbpg.services.docker import PROXY_CONTAINERS, is_container_running, signal_container_command
 from kbpg.services.layout import HAPROXY, PGBOUNCER
 from kbpg.services.pgbouncer import ProcessConsole
 from kbpg.services.state_file import PAUSE_STATE
@@ -216,12 +211,13 @@ def transaction_timeout(context: Context, server_connections: int) -> float:
 
 
 def proxies_with_running_pgbouncer(runtime: Runtime, without: Iterable[str] = ()) -> list[str]:
-    fact: ContainersFact = PROXY_CONTAINERS
     names = [
         name for name in runtime.context.proxy_names if name in runtime.hosts and name not in set(without)
     ]
-    facts = runtime.refresh_facts(dict.fromkeys(names, (fact,)))
-    return [name for name in names if is_container_running(facts.get_or_none(fact, name), PGBOUNCER)]
+    facts = runtime.refresh_facts(dict.fromkeys(names, (PROXY_CONTAINERS,)))
+    return [
+        name for name in names if is_container_running(facts.get_or_none(PROXY_CONTAINERS, name), PGBOUNCER)
+    ]
 
 
 def _pause_was_lost(proxy: str) -> HostError:

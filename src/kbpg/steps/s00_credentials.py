@@ -47,10 +47,6 @@ from kbpg.steps.stage_list import on_controller, stage_list
 class StoredFact(LocalFact[StoredCertificates]):
     directory: Path
 
-    @classmethod
-    def from_context(cls, context: Context) -> StoredFact:
-        return cls(context.inventory.pki_path)
-
     def read(self) -> StoredCertificates:
         """Read the files. Their permissions were checked when the session was opened."""
         return load(self.directory, lenient=True)
@@ -62,7 +58,7 @@ class CaKeyNotLost(Requirement):
     id = "certificates:lost"
 
     def __init__(self, context: Context, host: Host) -> None:
-        self._stored = StoredFact.from_context(context)
+        self._stored = StoredFact(context.inventory.pki_path)
         self._there = installed_tls_fact(context, host.name, certificate_file_name(CA))
         self.facts = (self._there,)
 
@@ -92,7 +88,7 @@ class PkiUnchanged(Requirement):
 
     def __init__(self, context: Context) -> None:
         self._pki = context.pki
-        self._fact = StoredFact.from_context(context)
+        self._fact = StoredFact(context.inventory.pki_path)
         self.facts = (self._fact,)
 
     def problem(self, facts: Facts) -> list[str]:
@@ -114,7 +110,7 @@ class PkiFiles(Resource):
 
     def __init__(self, context: Context) -> None:
         self._pki = context.pki
-        self._fact = StoredFact.from_context(context)
+        self._fact = StoredFact(context.inventory.pki_path)
         self.id = f"certificates:{self._fact.directory}"
         self.facts = (self._fact,)
 

@@ -10,7 +10,6 @@ from kbpg.inventory.hosts import Host
 from kbpg.inventory.patches import timer_patches
 from kbpg.services.layout import OWNER, PATRONI, REPLICATION_USER, REWIND_USER, host_paths
 from kbpg.services.machine import smallest_disk_size
-from kbpg.services.patroni import NodeFact
 from kbpg.services.standby_site import first_site_config
 from kbpg.services.temp_files import initial_temp_file_limit
 from kbpg.services.templates import render
@@ -187,12 +186,9 @@ def _adopted_node_resources(context: Context, host: Host) -> list[Resource]:
 
 def _formed_cluster_stages(context: Context) -> Iterator[Stage]:
     """Wait for a healthy cluster, record its identity, and make a second initdb impossible."""
-    node = NodeFact(context.inventory.ports.patroni)
     first = context.inventory.first_db.name
     yield Stage("cluster", on_cluster(cluster_healthy_probe(context)), id=StageId.CLUSTER_HEALTHY)
-    yield Stage(
-        "identity", on_each(context.db_names, RecordedSystemIdentifier(context, node)), id=StageId.IDENTITY
-    )
+    yield Stage("identity", on_each(context.db_names, RecordedSystemIdentifier(context)), id=StageId.IDENTITY)
     yield Stage("finish bootstrap", on_host(first, RemovedFile(_bootstrap_file(context).path)))
 
 

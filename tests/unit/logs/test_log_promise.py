@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import pytest
 from tests.fakes.small_cluster import context, knowing
 
-from kbpg.cluster.assessment.log_promise import LogTailFact, verify_logs
+from kbpg.cluster.assessment.log_promise import LogTailFact, verify_log
 from kbpg.engine.gather import _result_or_not_known
 from kbpg.engine.transport.host import Output
 from kbpg.on_host.node.log_marker import STAMP
@@ -40,7 +40,7 @@ def verify(tmp_path):
             ["sh", "-c", f"root=. log=log; {fact.shortcut}"], cwd=tmp_path, text=True
         )
         result = _result_or_not_known(lambda: fact.parse(Output(0, printed)))
-        return next(verify_logs(context(inventory), knowing({"db-1": {fact.key: result}}, "db-1"))).outcome
+        return verify_log(context(inventory), knowing({"db-1": {fact.key: result}}, "db-1"), "db-1").outcome
 
     return verify
 

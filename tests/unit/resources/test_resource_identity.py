@@ -94,7 +94,7 @@ def identified(
             "database_system_identifier": identifier,
         }
         nodes[name] = {NODE.key: NODE.parse(200, body)}
-    resource = RecordedSystemIdentifier(CONTEXT, NODE)
+    resource = RecordedSystemIdentifier(CONTEXT)
     fact: Fact[object] = resource.facts[0]
     (output,) = on.read([fact]).values()  # type: ignore[list-item]
     nodes["db-2"][fact.key] = fact.parse(output)  # type: ignore[attr-defined]
@@ -102,7 +102,7 @@ def identified(
 
 
 def fix(facts: Facts, on: FakeHost) -> None:
-    resource = RecordedSystemIdentifier(CONTEXT, NODE)
+    resource = RecordedSystemIdentifier(CONTEXT)
     change = compare(Placed("db-2", resource), facts).change
     assert change is not None
     resource.fix(runtime("db-2", {"db-2": on}), change)
@@ -120,7 +120,7 @@ def test_ports_are_added_once_to_the_record_of_an_older_kbpg() -> None:
     fix(facts, on)
     assert kept(on) == {"cluster": "kb", "system_identifier": MINE, "ports": PORTS}
     facts, _ = identified(kept(on))
-    assert compare(Placed("db-2", RecordedSystemIdentifier(CONTEXT, NODE)), facts).change is None
+    assert compare(Placed("db-2", RecordedSystemIdentifier(CONTEXT)), facts).change is None
 
 
 def test_other_ports_are_refused_and_not_touched() -> None:
@@ -135,7 +135,7 @@ def test_other_ports_are_refused_and_not_touched() -> None:
 
 def test_matching_identifier_needs_no_change() -> None:
     facts, _ = identified({"cluster": "kb", "system_identifier": MINE, "ports": PORTS})
-    resource = RecordedSystemIdentifier(CONTEXT, NODE)
+    resource = RecordedSystemIdentifier(CONTEXT)
     shown = {"system_identifier": MINE, "ports": "postgresql 5432, patroni 8008, raft 7000"}
     assert resource.have(facts) == resource.want(facts) == shown
 
@@ -150,12 +150,12 @@ def test_another_identifier_is_refused_and_not_touched() -> None:
 def test_identifier_is_unknown_without_a_primary() -> None:
     facts, _ = identified(None, leader=None)
     with pytest.raises(NotKnown, match="there is no primary"):
-        RecordedSystemIdentifier(CONTEXT, NODE).want(facts)
+        RecordedSystemIdentifier(CONTEXT).want(facts)
 
 
 def test_identifier_is_recorded_once_a_slow_bootstrap_has_finished(clock) -> None:
     (facts, on), later = identified(None, identifier=""), identified(None)[0]
-    resource = RecordedSystemIdentifier(CONTEXT, NODE)
+    resource = RecordedSystemIdentifier(CONTEXT)
     work = NodeWorkFact()
 
     def answer(name):
@@ -169,7 +169,7 @@ def test_identifier_is_recorded_once_a_slow_bootstrap_has_finished(clock) -> Non
 
 
 def test_required_facts_are_the_local_record_and_every_node() -> None:
-    asked = list(RecordedSystemIdentifier(CONTEXT, NODE).required_facts("db-2", CONTEXT))
+    asked = list(RecordedSystemIdentifier(CONTEXT).required_facts("db-2", CONTEXT))
     assert [(place, fact.key) for place, fact in asked] == [
         ("db-2", f"file:{PATH}"),
         *((name, NODE.key) for name in CONTEXT.db_names),

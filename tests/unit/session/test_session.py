@@ -346,7 +346,7 @@ def test_exposed_private_key_blocks_all_but_lenient_sessions(tmp_path: Path, own
     ) as session:
         assert session.context.pki.exposed == {key: 0o644}
         if not own:
-            assert StoredFact.from_context(session.context).read().exposed == {key: 0o644}
+            assert StoredFact(session.context.inventory.pki_path).read().exposed == {key: 0o644}
 
 
 @pytest.mark.parametrize("renewing", [False, True])

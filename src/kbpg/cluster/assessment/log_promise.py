@@ -1,6 +1,5 @@
 """Whether PostgreSQL's messages reach the container's log, which `kbpg logs` and the log shipper read."""
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
@@ -59,13 +58,8 @@ class LogTailFact(ContainerProbe[LogTail]):
         )
 
 
-def verify_logs(context: Context, facts: Facts) -> Iterator[Verification]:
-    """It needs `LogTailFact` from each db host."""
-    for host in context.db_names:
-        yield _verify_log(context, facts, host)
-
-
-def _verify_log(context: Context, facts: Facts, host: str) -> Verification:
+def verify_log(context: Context, facts: Facts, host: str) -> Verification:
+    """It needs `LogTailFact` from the db host."""
     result = partial(Verification, Promise.RECORDING, host, "PostgreSQL log")
     try:
         tail = facts.get(LogTailFact(), host)

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.host_promises import list_services
-from kbpg.cluster.assessment.log_promise import verify_logs
+from kbpg.cluster.assessment.log_promise import verify_log
 from kbpg.cluster.assessment.problem import Problem, ProblemKind
 from kbpg.cluster.assessment.promises import Outcome, Promise, Verification
 from kbpg.cluster.assessment.verdict import Assessment
@@ -64,7 +64,8 @@ def core_verifications(context: Context, facts: Facts, health: Assessment) -> It
         )
     for service in list_services(context):
         yield from service.verifications(context, facts, state.leader)
-    yield from verify_logs(context, facts)
+    for host in context.db_names:
+        yield verify_log(context, facts, host)
 
 
 def describe_failure(failure: Verification) -> Problem:

@@ -220,9 +220,9 @@ class RecordedSystemIdentifier(ClusterRecord):
 
     id = "identity:recorded"
 
-    def __init__(self, context: Context, node: NodeFact) -> None:
+    def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._node = node
+        self._node = NodeFact(context.inventory.ports.patroni)
         self._hosts = context.db_names
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
