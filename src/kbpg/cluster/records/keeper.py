@@ -28,7 +28,7 @@ from kbpg.common.prompts import YesNoPrompt
 from kbpg.common.version import kbpg_version
 from kbpg.engine.compare import Report
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, FactsByHost, NotKnown, merge_facts
+from kbpg.engine.facts import Facts, FactsByHost, merge_facts
 from kbpg.engine.journal import run_metadata
 from kbpg.engine.model import CONTROLLER, Status
 from kbpg.engine.transport.host import Writer
@@ -204,11 +204,9 @@ class Records:
     def _require_absent(self) -> None:
         """A record that could not be read must not pass for an unprotected cluster."""
         for name in self._opening.hosts:
-            try:
-                self._facts.get(APPLIED_STATE.fact(self._context), name)
-            except NotKnown as error:
-                if name in self._context.scope:
-                    raise HostError(name, error.reason) from error
+            error = self._facts.get_error(APPLIED_STATE.fact(self._context), name)
+            if error and name in self._context.scope:
+                raise HostError(name, error.reason) from error
 
     def confirm_guarded(self, changes: Sequence[str]) -> bool:
         """Raise `Refused` if these changes need a confirmation and get none. Return whether one was given."""

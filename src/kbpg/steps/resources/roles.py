@@ -126,9 +126,7 @@ class NoPasswordsInStatStatements(Resource):
         return {"statements with a password": 0}
 
     def have(self, facts: Facts) -> Want:
-        try:
-            facts.get(self._facts["postgres"])
-        except NotKnown as error:
+        if error := facts.get_error(self._facts["postgres"], facts.here):
             raise type(error)(explain_statement_statistics_error(error.reason)) from error
         return {
             "statements with a password": max(
@@ -631,13 +629,10 @@ class SuperuserAccess(PrimaryResource):
 
     def have(self, facts: Facts) -> Want:
         """Raises `NotKnown` if the connection fails for any reason other than authentication."""
-        leader = self.find_primary(facts)
-        try:
-            facts.get(self._fact, leader)
-        except NotKnown as reason:
-            if AUTHENTICATION_FAILED in reason.reason:
-                return {"password": "refused"}
-            raise
+        if error := facts.get_error(self._fact, self.find_primary(facts)):
+            if AUTHENTICATION_FAILED not in error.reason:
+                raise error
+            return {"password": "refused"}
         return {"password": "accepted"}
 
     def fix(self, runtime: Runtime, change: Change) -> None:
