@@ -255,8 +255,6 @@ def test_container_without_an_open_files_limit_inherits_one(
         ("tmpfs", ()),
         ("restart_for", "192.0.2.2:7000"),
         ("user", "998:998"),
-        ("read_only", False),
-        ("cap_drop", ()),
         ("pids_limit", 512),
         ("health", DockerHealthCheck("app --ping", interval=10)),
         ("health", DockerHealthCheck("app --pong")),
@@ -275,9 +273,7 @@ def test_each_field_of_a_spec_is_in_its_digest_or_its_state(name: str, value: An
         assert other.expected_state() != SPEC.expected_state()
 
 
-PLAIN = ContainerSpec(
-    "app", IMAGE, INPUTS, ("app",), (), 30, user="", read_only=False, cap_drop=(), pids_limit=0
-)
+PLAIN = ContainerSpec("app", IMAGE, INPUTS, ("app",), (), 30, user="", pids_limit=0)
 
 
 def test_spec_without_newer_options_keeps_its_command_line_and_digest() -> None:
@@ -285,9 +281,9 @@ def test_spec_without_newer_options_keeps_its_command_line_and_digest() -> None:
     assert PLAIN._docker_run_options() == [
         *("--restart", "unless-stopped", "--network", "host", "--security-opt", "no-new-privileges"),
         *("--stop-timeout", "30", "--shm-size", "67108864", "--log-driver=json-file"),
-        *("--log-opt=max-size=20m", "--log-opt=max-file=5"),
+        *("--log-opt=max-size=20m", "--log-opt=max-file=5", "--read-only", "--cap-drop=ALL"),
     ]
-    assert PLAIN.digest() == "25975c7d0dce"
+    assert PLAIN.digest() == "ccacfa879b11"
 
 
 def test_options_missing_from_inspect_output_get_defaults() -> None:
