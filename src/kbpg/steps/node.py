@@ -263,10 +263,10 @@ STALE_CERTIFICATE = "it still presents its previous certificate"
 class NodeContainer(Container):
     """Patroni's container. The primary's is replaced after a switchover or, without replicas, while clients wait."""
 
-    def __init__(self, spec: ContainerSpec, config: ContainerConfiguration, node: NodeFact) -> None:
-        super().__init__(spec, DB_CONTAINERS, config)
-        self._node = node
-        self.facts = (*self.facts, node)
+    def __init__(self, context: Context, host: Host, config: ContainerConfiguration) -> None:
+        super().__init__(patroni_container_spec(context, host), DB_CONTAINERS, config)
+        self._node = NodeFact(context.inventory.ports.patroni)
+        self.facts = (*self.facts, self._node)
 
     def impact(self, change: Change, facts: Facts) -> Impact:
         """Return SWITCHOVER if the primary's container is replaced."""
@@ -300,7 +300,7 @@ def patroni_file_resources(context: Context, host: Host) -> list[File]:
 def patroni_container_resources(context: Context, host: Host) -> list[Resource]:
     """Return the resources for Patroni on `host`: the container, no memory limit (ADR 0019), and the reload."""
     loaded = _loaded_configuration(context, host)
-    container = _container(context, host, loaded.config)
+    container = NodeContainer(context, host, loaded.config)
     limit = MemoryLimit(container.spec, DB_CONTAINERS)
     return [container, limit, loaded]
 
@@ -308,13 +308,8 @@ def patroni_container_resources(context: Context, host: Host) -> list[Resource]:
 def early_reload_resources(context: Context, host: Host) -> list[Resource]:
     """Return an early reload of a Patroni that will be restarted, so that pg_hba admits new hosts when they clone."""
     loaded = _loaded_configuration(context, host)
-    container = _container(context, host, loaded.config)
+    container = NodeContainer(context, host, loaded.config)
     return [LoadedBeforeReplacement(loaded, container, NodeFact(context.inventory.ports.patroni))]
-
-
-def _container(context: Context, host: Host, config: ContainerConfiguration) -> Container:
-    node = NodeFact(context.inventory.ports.patroni)
-    return NodeContainer(patroni_container_spec(context, host), config, node)
 
 
 def _loaded_configuration(context: Context, host: Host) -> LoadedConfiguration:
