@@ -410,17 +410,20 @@ class LoadedRules:
 @dataclass(frozen=True)
 class RulesFact(ShellFact[LoadedRules]):
     key = "firewall"
-    # Print whether a guard is pending, whether the table is dormant, and the table as JSON
-    script = (
-        f"command -v nft >/dev/null || exit {_NO_NFT}; "
-        f"tables=$(nft list tables inet) || exit {_NFT_FAILED}; "
-        f"printf '%s\\n' \"$tables\" | grep -qx 'table inet {TABLE}' || exit {_NO_TABLE}; "
-        f"if ls {GUARD_FILE_PREFIX}.* >/dev/null 2>&1; then echo unconfirmed; else echo confirmed; fi; "
-        # Some versions omit the dormant flag from the JSON output
-        f"if nft list table inet {TABLE} | grep -q '^[[:space:]]*flags .*dormant'; then echo dormant; "
-        "else echo awake; fi; "
-        f"nft -j list table inet {TABLE}"
-    )
+
+    @property
+    def script(self) -> str:
+        """Print whether a guard is pending, whether the table is dormant, and the table as JSON."""
+        return (
+            f"command -v nft >/dev/null || exit {_NO_NFT}; "
+            f"tables=$(nft list tables inet) || exit {_NFT_FAILED}; "
+            f"printf '%s\\n' \"$tables\" | grep -qx 'table inet {TABLE}' || exit {_NO_TABLE}; "
+            f"if ls {GUARD_FILE_PREFIX}.* >/dev/null 2>&1; then echo unconfirmed; else echo confirmed; fi; "
+            # Some versions omit the dormant flag from the JSON output
+            f"if nft list table inet {TABLE} | grep -q '^[[:space:]]*flags .*dormant'; then echo dormant; "
+            "else echo awake; fi; "
+            f"nft -j list table inet {TABLE}"
+        )
 
     def parse(self, output: Output) -> LoadedRules:
         if output.status == _NO_NFT:
