@@ -453,6 +453,10 @@ class DirectorySpaceFact(ShellFact[tuple[int, int]]):
     live = True
 
     @property
+    def key(self) -> str:
+        return f"room:{self.path}"
+
+    @property
     def script(self) -> str:
         """Return the script. It follows a symlink and tolerates files that PostgreSQL removes meanwhile."""
         path, mount = shlex.quote(self.path), shlex.quote(self.mount)
