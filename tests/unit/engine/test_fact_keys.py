@@ -52,7 +52,6 @@ LEFT_OUT = {
     "ClockFact": {"limit"},
     "ConnectivityFact": {"endpoints"},
     "CredentialsFact": {"extra_secrets"},
-    "DataDirectoryFact": {"uid"},
     "FileFact": {"secret"},
     "LibrariesFact": {"directory"},
     "PatroniInUseFact": {"secrets"},
