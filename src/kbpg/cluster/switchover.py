@@ -106,23 +106,24 @@ class ProxyWriteProbe:
     stop: threading.Event = field(default_factory=threading.Event)
     seen: dict[str, str] = field(default_factory=dict)
     """Why the last attempt through each proxy failed."""
+    written: set[str] = field(default_factory=set)
+    """The proxies that have succeeded. For some, `reached` may still be running."""
 
     def wait_for_writes(self, proxies: Sequence[str], ends: float) -> list[str]:
         """Return the proxies through which no write has succeeded by `ends` (monotonic)."""
-        found = {name: threading.Event() for name in proxies}
         probes = [
-            run_in_background(self._probe_until_deadline, name, event, ends, unattended=True)
-            for name, event in found.items()
+            run_in_background(self._probe_until_deadline, name, ends, unattended=True) for name in proxies
         ]
         join_tasks(probes)
-        return [name for name, event in found.items() if not event.is_set()]
+        return [name for name in proxies if name not in self.written]
 
     def describe_failure(self, name: str) -> str:
         reason = self.seen.get(name, "no attempt finished")
         return f"could not write to {self.leader} through this proxy: {reason}"
 
-    def _probe_until_deadline(self, name: str, found: threading.Event, ends: float) -> None:
+    def _probe_until_deadline(self, name: str, ends: float) -> None:
         """An attempt may be stuck on the old primary, so the next one does not wait for its timeout."""
+        found = threading.Event()
         tries: list[Task[None]] = []
         for _ in _poll_until_found(found, self.stop, lambda: ends):
             tries = [each for each in tries if not each.done()]
@@ -135,6 +136,7 @@ class ProxyWriteProbe:
         try:
             with write_through_proxy(self.runtime.context, self.runtime.hosts[name]) as where:
                 if where == expected and not self.stop.is_set():
+                    self.written.add(name)
                     self.reached(name)
                     found.set()
                 self.seen[name] = f"writes still go to {where}"
@@ -422,8 +424,7 @@ def _resume_proxies_when_writable(
 
     search = ProxyWriteProbe(runtime, done.leader, resume_proxy, stop)
     for name in search.wait_for_writes(list(clients.each), ends):
-        if name not in done.written:  # the write succeeded, but the guard may still be resuming PgBouncer
-            done.problems[name] = search.describe_failure(name)
+        done.problems[name] = search.describe_failure(name)
 
 
 def wake_patroni_while_paused(

@@ -2,6 +2,7 @@
 
 import math
 import threading
+from contextlib import nullcontext
 from unittest.mock import Mock
 
 import pytest
@@ -32,3 +33,18 @@ def test_a_promotion_ends_the_interval(monkeypatch):
     )
     cluster = runtime("cluster", hosts())
     assert await_first_promoted(cluster, ["db-2", "db-3"], lambda: math.inf, threading.Event()) == "db-3"
+
+
+@pytest.mark.timeout(HANG_TIMEOUT)
+def test_a_write_counts_while_its_proxy_is_still_being_resumed(monkeypatch):
+    cluster, stop, resumed = runtime("cluster", hosts()), threading.Event(), threading.Event()
+    address = str(cluster.context.inventory.host("db-2").address)
+    monkeypatch.setattr(switchover, "write_through_proxy", lambda *_: nullcontext(address))
+
+    def resume_slowly(_):
+        stop.set()
+        resumed.wait()
+
+    failed = ProxyWriteProbe(cluster, "db-2", resume_slowly, stop).wait_for_writes(["px-1"], math.inf)
+    resumed.set()
+    assert failed == []
