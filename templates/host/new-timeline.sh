@@ -15,4 +15,6 @@ done
 trap 'rm -f recovery.signal' EXIT
 rm -f standby.signal
 touch recovery.signal
-postgres --single -D "$PWD" -c restore_command=false -c recovery_target_timeline=current template1 </dev/null
+# From PostgreSQL 17 on, a single-user backend cannot recover with hot_standby
+postgres --single -D "$PWD" -c hot_standby=off -c restore_command=false -c recovery_target_timeline=current \
+  template1 </dev/null
