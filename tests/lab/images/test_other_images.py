@@ -59,7 +59,9 @@ def test_changed_collations_stop_the_rollout(cluster):
 
 
 @pytest.mark.layout("raft")
+@pytest.mark.postgresql_16
 def test_the_oldest_patroni_installs_offline_and_fails_over_without_patches(bare, tmp_path):
+    """PostgreSQL 18 requires a newer Patroni."""
     bare = BackupCluster(bare)
     file = str(tmp_path / "images.tar")
     bare.set("versions", patroni="3.3.6")
