@@ -10,6 +10,7 @@ from tests.golden.containers import docker
 from kbpg.drills.lab.images import detect_build_settings
 from kbpg.drills.lab.standin_postgresql import PG16_14
 from kbpg.engine.transport.controller import LocalHost
+from kbpg.inventory.majors import NEW_CLUSTER_PYTHON
 from kbpg.steps.images import patroni_image
 from kbpg.steps.resources.image_build import build_image
 
@@ -26,7 +27,8 @@ def test_both_stages_that_run_pip_are_built(tmp_path, monkeypatch):
     build = detect_build_settings(tmp_path, PG16_14.tag, print)
     assert build.wheels
 
-    spec = patroni_image(context(f"consensus: etcd\nbuild: {json.dumps(asdict(build))}\n"))
+    versions = f"versions: {{python: '{NEW_CLUSTER_PYTHON}'}}"  # that of the stand-in in `build`
+    spec = patroni_image(context(f"consensus: etcd\n{versions}\nbuild: {json.dumps(asdict(build))}\n"))
     # The classic builder also builds the stages before its target
     spec = replace(spec, name=IMAGE, options=(*spec.options, "--target", "etcd"), allows_stand_ins=True)
     try:
