@@ -7,10 +7,11 @@ from tests.lab.rsyslog import configure_shipping, received, start_rsyslog
 from tests.lab.snapshots import BACKUP
 from tests.lab.soak_seeds import available_events, soak_command
 
+from kbpg.capabilities.migration.soak import UPGRADE_TARGETS
 from kbpg.drills.lab.images import ensure_base_images
 from kbpg.drills.lab.standin_postgresql import PORTABLE_PGVECTOR
 
-pytestmark = [pytest.mark.timeout(4200), pytest.mark.postgresql_16]
+pytestmark = pytest.mark.timeout(4200)
 
 RUNS = [
     pytest.param(seed, marks=pytest.mark.layout(layout), id=f"{layout}-{seed}")
@@ -29,7 +30,8 @@ def prepare_upgrades(lab):
 @pytest.fixture
 def installed(bare):
     """A new cluster with the settings that the optional events need."""
-    prepare_upgrades(bare)
+    if bare.major < max(UPGRADE_TARGETS):
+        prepare_upgrades(bare)
     bare.edit(backup=BACKUP, query_history={})
     bare.set("postgresql", parameters={"wal_level": "logical"})
     if bare.db == bare.proxies:
@@ -53,6 +55,7 @@ def assert_soak_passes(lab, seed, *limit):
     return {each["name"] for each in result["events"]}
 
 
+@pytest.mark.postgresql_16
 @pytest.mark.parametrize("seed", RUNS)
 def test_restores_match_the_ledger(installed, seed):
     events = available_events(installed)
@@ -64,13 +67,15 @@ def test_restores_match_the_ledger(installed, seed):
     "seed",
     [
         pytest.param(4, marks=pytest.mark.layout("etcd"), id="etcd"),
-        pytest.param(5, marks=pytest.mark.layout("raft"), id="raft"),
+        pytest.param(5, marks=[pytest.mark.layout("raft"), pytest.mark.postgresql_16], id="raft"),
     ],
 )
 def test_thirty_minutes(installed, seed):
+    """The default versions have no upgrade event, so the run on Raft starts from PostgreSQL 16."""
     assert_soak_passes(installed, seed, "--minutes", "30")
 
 
+@pytest.mark.postgresql_16
 @pytest.mark.parametrize(
     "seed",
     [
@@ -94,6 +99,7 @@ def test_thirty_minutes_of_overlapping_faults(bare, seed):
 
 
 @pytest.mark.layout("backup")
+@pytest.mark.postgresql_16
 @pytest.mark.parametrize("name", ["stall", "upgrade", "access-rule", "workloads"])
 def test_one_event(bare, name):
     prepare_upgrades(bare)
@@ -106,6 +112,7 @@ def test_one_event(bare, name):
 
 
 @pytest.mark.layout("backup")
+@pytest.mark.postgresql_16
 def test_history_and_log_shipping_outlast_maintenance_and_a_power_loss(bare, tmp_path):
     bare.edit(query_history={})
     bare.apply()
