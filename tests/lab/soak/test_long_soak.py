@@ -67,21 +67,21 @@ def test_restores_match_the_ledger(installed, seed):
     "seed",
     [
         pytest.param(4, marks=pytest.mark.layout("etcd"), id="etcd"),
-        pytest.param(5, marks=[pytest.mark.layout("raft"), pytest.mark.postgresql_16], id="raft"),
+        pytest.param(9, marks=[pytest.mark.layout("raft"), pytest.mark.postgresql_16], id="raft"),
     ],
 )
 def test_thirty_minutes(installed, seed):
     """The default versions have no upgrade event, so the run on Raft starts from PostgreSQL 16."""
-    assert_soak_passes(installed, seed, "--minutes", "30")
+    names = assert_soak_passes(installed, seed, "--minutes", "30")
+    assert ("upgrade" in names) == (installed.major < max(UPGRADE_TARGETS))
 
 
-@pytest.mark.postgresql_16
 @pytest.mark.parametrize(
     "seed",
     [
         pytest.param(1, marks=pytest.mark.layout("etcd"), id="etcd-1"),
         pytest.param(2, marks=pytest.mark.layout("etcd"), id="etcd-2"),
-        pytest.param(3, marks=pytest.mark.layout("raft"), id="raft-3"),
+        pytest.param(3, marks=[pytest.mark.layout("raft"), pytest.mark.postgresql_16], id="raft-3"),
     ],
 )
 def test_thirty_minutes_of_overlapping_faults(bare, seed):
