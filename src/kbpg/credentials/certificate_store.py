@@ -10,17 +10,13 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import Enum, auto
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from kbpg.common.errors import CredentialsError, EncryptionError, describe_os_error
 from kbpg.common.local import EncodingError, decode_text
 from kbpg.common.secret import Secret
 from kbpg.credentials import storage
+from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import CA, CLIENT
-
-if TYPE_CHECKING:
-    from kbpg.inventory.model import Inventory
-
 
 # --- Certificates, keys and their file names ---
 

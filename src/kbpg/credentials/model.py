@@ -6,12 +6,9 @@ import string
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
-from typing import TYPE_CHECKING
 
 from kbpg.common.secret import Secret
-
-if TYPE_CHECKING:
-    from kbpg.inventory.model import Inventory
+lazy from kbpg.inventory.model import Inventory
 
 USERS: Mapping[str, str] = MappingProxyType(
     {"POSTGRES_SUPERUSER": "superuser", "POSTGRES_APP_USER": "app_user"}

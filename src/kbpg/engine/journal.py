@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote, quote_plus
 
 import yaml
@@ -33,11 +33,8 @@ from kbpg.common.parallel import awaited_pool
 from kbpg.common.secret import MASK, Secret, mask_sql_passwords
 from kbpg.common.version import kbpg_version
 from kbpg.credentials.model import all_secrets
+from kbpg.engine.context import Context
 from kbpg.inventory.build_args import secret_args
-
-if TYPE_CHECKING:
-    from kbpg.engine.context import Context
-
 
 # --- Parsing ---
 # A journal may come from an older kbpg (no begin and end lines), be truncated or corrupt, or not be ours at all.

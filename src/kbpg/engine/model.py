@@ -11,17 +11,14 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from enum import Enum, IntEnum, StrEnum
-from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
+from typing import Final, Protocol, runtime_checkable
 
 from kbpg.common.errors import HostError, NotConverged, Refused
 from kbpg.common.wait import Poll
+from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactsByHost
 from kbpg.engine.transport.host import DEFAULT_TIMEOUT, BackgroundProcess, Output, ShellQuery, Writer
-
-if TYPE_CHECKING:
-    from kbpg.engine.context import Context
-    from kbpg.inventory.admissions import Admission
-
+lazy from kbpg.inventory.admissions import Admission
 
 # --- Runtime ---
 

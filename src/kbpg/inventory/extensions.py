@@ -5,14 +5,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import yaml
 
+from kbpg.inventory.model import Inventory
 from kbpg.inventory.services import MAJOR_PLACEHOLDER
-
-if TYPE_CHECKING:
-    from kbpg.inventory.model import Inventory
 
 DATABASE_PLACEHOLDER = "DATABASE"
 SAFE_TO_TRUST = frozenset({"autoinc", "bloom", "insert_username", "moddatetime", "vector"})

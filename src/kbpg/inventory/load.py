@@ -7,9 +7,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, get_type_hints
+from typing import Any, get_type_hints
 
 from pydantic import ValidationError
+from pydantic_core import ErrorDetails
 
 from kbpg.common.errors import InventoryError, describe_os_error
 from kbpg.common.local import DEFAULT_INVENTORY, expand_tilde, format_kbpg_command
@@ -32,10 +33,6 @@ from kbpg.inventory.rules.sites import find_mismatches, find_pairing_errors, fin
 from kbpg.inventory.site import SiteSettings
 from kbpg.inventory.sources import SHARED_KEY, Sources, merge_shared
 from kbpg.inventory.types import LocalPath, Section, digit_separator_hint, section_model_of
-
-if TYPE_CHECKING:
-    from pydantic_core import ErrorDetails
-
 
 # --- Translating pydantic's errors ---
 

@@ -1,14 +1,11 @@
 """Which of the files in templates/patroni/patches an inventory needs. docs/patroni.md has their reasons."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from kbpg.inventory.consensus import EARLY_FAILSAFE, RAFT_PATCHES
 from kbpg.inventory.document import version_tuple
+from kbpg.inventory.model import Inventory
 from kbpg.inventory.services import UNPATCHED_MIN_TTL, Timers
-
-if TYPE_CHECKING:
-    from kbpg.inventory.model import Inventory
 
 CONNECT_TIMEOUT = "connect-timeout.patch"
 POLL_INTERVAL = "poll-interval.patch"

@@ -1,10 +1,8 @@
 """The pool sizes of the databases other than the application's (docs/adr/0014-databases-and-roles.md)."""
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from kbpg.inventory.model import Inventory
+from kbpg.inventory.model import Inventory
 
 DEFAULT_POOL_SIZE = 20
 """Of a database without a `pool_size`, while `pgbouncer.shared_connections` has that many for each."""

@@ -36,15 +36,12 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kbpg.inventory.client_timeouts import FAST_DETECTION_SECONDS
 from kbpg.inventory.document import is_patroni_4_or_newer
+from kbpg.inventory.model import Inventory
 from kbpg.inventory.patches import CONNECT_TIMEOUT, POLL_INTERVAL, needed_patches
-
-if TYPE_CHECKING:
-    from kbpg.inventory.model import Inventory
-
 
 ELECTION_SECONDS = (0.1, 0.5)
 """Seconds until a replica acquires the lock if all other members respond: two Raft and REST round trips."""

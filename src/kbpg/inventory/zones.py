@@ -1,10 +1,8 @@
 """What the loss of one zone would cost."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from kbpg.inventory.model import Inventory
+from kbpg.inventory.model import Inventory
 
 
 def zone_risks(inventory: Inventory) -> list[str]:

@@ -5,10 +5,10 @@ it has the cheapest handshake (docs/adr/0018-certificate-authority.md).
 """
 
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
@@ -24,10 +24,6 @@ from kbpg.credentials.certificates.parsing import (
     parse_certificates,
     parse_private_key,
 )
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
-
 
 CA_LIFETIME = timedelta(days=3652)
 """Ten years, because replacing the CA means giving every client a new ca.crt."""

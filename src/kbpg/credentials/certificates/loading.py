@@ -5,7 +5,6 @@ from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING
 
 from kbpg.common.secret import Secret
 from kbpg.credentials.certificate_store import FORMER_CA_FILE, Pki, load, required_alt_names
@@ -13,9 +12,7 @@ from kbpg.credentials.certificates.cluster_ca import complete_pki
 from kbpg.credentials.certificates.issuing import certificate_pem
 from kbpg.credentials.certificates.parsing import read_certificates
 from kbpg.credentials.certificates.user_supplied import load_user_certificates
-
-if TYPE_CHECKING:
-    from kbpg.inventory.model import Inventory
+from kbpg.inventory.model import Inventory
 
 
 def pki_for_inventory(

@@ -70,7 +70,6 @@ def connect_all(
     connected host in the thread that connected it, and its exceptions are raised here. `while_waiting` is called
     once, in the caller's thread, if a login takes longer than `SLOW_LOGIN_SECONDS`.
     """
-    # Importing paramiko takes 0.1 s, so wait until the inventory is validated
     trust = Trust.from_inventory(inventory)
 
     def try_connect(name: str, address: str, ask: YesNoPrompt | None) -> SshHost | HostError:

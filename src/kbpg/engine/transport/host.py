@@ -14,16 +14,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import Any, Protocol, cast
 
 from kbpg.common.errors import HostError, KbpgError, LockLost
 from kbpg.common.local import current_username, home_directory, load_host_script
 from kbpg.engine.transport.settings import DEFAULT_KEYS, Target, resolve_jump_host, resolve_ssh_target
+from kbpg.engine.transport.trust import Trust
 from kbpg.inventory.hosts import Ssh
-
-if TYPE_CHECKING:
-    from kbpg.engine.transport.trust import Trust
-
 
 # --- Atomic file writes ---
 

@@ -3,7 +3,6 @@
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack
-from typing import TYPE_CHECKING
 
 from kbpg.common.errors import HostError, Unreachable
 from kbpg.common.parallel import run_in_background
@@ -11,11 +10,9 @@ from kbpg.common.wait import Poll
 from kbpg.engine.transport.connect import connect_all
 from kbpg.engine.transport.host import Writer
 from kbpg.engine.transport.options import FULL_DEADLINE, ConnectDeadline, ConnectOptions
-
-if TYPE_CHECKING:
-    from kbpg.engine.transport.settings import Recorder
-    from kbpg.engine.transport.ssh import SshHost
-    from kbpg.inventory.model import Inventory
+from kbpg.engine.transport.settings import Recorder
+from kbpg.inventory.model import Inventory
+lazy from kbpg.engine.transport.ssh import SshHost
 
 RECONNECT_INTERVAL = 0.5
 """Seconds between connection attempts while waiting for a host."""

@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 lazy import psycopg
+lazy from psycopg.sql import SQL, Composed
 
 from kbpg.common.errors import HostError
 from kbpg.common.parallel import call_later
@@ -19,9 +20,6 @@ from kbpg.on_host.own_sessions import (
     TRANSACTION_TIMEOUT,
     format_options,
 )
-
-if TYPE_CHECKING:
-    from psycopg.sql import SQL, Composed
 
 type Connection = psycopg.Connection[Any]
 """For the fields of a dataclass, which would import psycopg to evaluate their annotations."""

@@ -11,17 +11,14 @@ import threading
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 from kbpg.common.local import STATE_DIRECTORY, EncodingError, create_state_directory, replace_file
 from kbpg.credentials.certificate_store import LeafCertificate, certificate_file_name, normalize_pem
+from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import CA, CLIENT
 lazy from kbpg.credentials.certificates.handshake import load_into_ssl_context
 lazy from kbpg.credentials.certificates.user_supplied import load_user_leaf
-
-if TYPE_CHECKING:
-    from kbpg.inventory.model import Inventory
-
 
 # --- TLS settings per mode ---
 # A mode change passes through an intermediate state in which all services accept both (docs/adr/0020-tls-modes.md).
