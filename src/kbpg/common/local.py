@@ -1,6 +1,5 @@
 """Utilities for the controller: text decoding, the local user, atomic file writes and locks."""
 
-import codecs
 import contextlib
 import errno
 import fcntl
@@ -16,19 +15,13 @@ from kbpg.common.durable import fsync
 # --- Decoding text files ---
 
 
-_BOM_ENCODINGS = (
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # begins like UTF-16's, so it comes first
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
-_NO_BOM_PATTERNS = (
-    (re.compile(rb"\0\0\0[^\0]", re.DOTALL), "utf-32-be"),
-    (re.compile(rb"[^\0]\0\0\0", re.DOTALL), "utf-32-le"),
-    (re.compile(rb"\0[^\0]\0[^\0]", re.DOTALL), "utf-16-be"),
-    (re.compile(rb"[^\0]\0[^\0]\0", re.DOTALL), "utf-16-le"),
-)
-"""Without a BOM, the zero bytes in the first characters, which are ASCII, identify the encoding (YAML 1.2, 5.2)."""
+_ENCODING_PATTERNS = {
+    "utf-32-le": rb"\xff\xfe\0\0|[^\0]\0\0\0",  # begins like UTF-16, so it comes first
+    "utf-32-be": rb"\0\0\xfe\xff|\0\0\0[^\0]",
+    "utf-16-le": rb"\xff\xfe|[^\0]\0[^\0]\0",
+    "utf-16-be": rb"\xfe\xff|\0[^\0]\0[^\0]",
+}
+"""How a file begins: with a BOM, or with ASCII characters, whose zero bytes identify the encoding (YAML 1.2, 5.2)."""
 _BOM_CHARACTER = "\ufeff"
 
 
@@ -49,25 +42,19 @@ def decode_text(data: bytes, *, errors: str = "strict") -> str:
     try:
         text = data.decode(encoding, errors if encoding == "utf-8" else "strict")
     except UnicodeDecodeError as error:
-        if encoding != "utf-8":
+        line = data[: error.start].decode(encoding, "replace").count("\n") + 1
+        if encoding == "utf-8":
+            problem = f"invalid UTF-8 byte 0x{data[error.start]:02x}"
+        else:
             name = encoding[:6].upper()
-            line = data[: error.start].decode(encoding, "replace").count("\n") + 1
-            raise EncodingError(
-                line, f"starts as {name} but is not valid {name}: save the file as UTF-8"
-            ) from error
-        line = data.count(b"\n", 0, error.start) + 1
-        raise EncodingError(
-            line, f"invalid UTF-8 byte 0x{data[error.start]:02x}: save the file as UTF-8"
-        ) from error
+            problem = f"starts as {name} but is not valid {name}"
+        raise EncodingError(line, f"{problem}: save the file as UTF-8") from error
     return _normalize_boms_and_newlines(text)
 
 
 def detect_encoding(data: bytes) -> str:
     """Return the encoding of `data`, from its byte order mark or its first characters."""
-    for mark, encoding in _BOM_ENCODINGS:
-        if data.startswith(mark):
-            return encoding
-    return next((encoding for pattern, encoding in _NO_BOM_PATTERNS if pattern.match(data)), "utf-8")
+    return next((name for name, pattern in _ENCODING_PATTERNS.items() if re.match(pattern, data)), "utf-8")
 
 
 def _normalize_boms_and_newlines(text: str) -> str:
