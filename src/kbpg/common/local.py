@@ -235,11 +235,8 @@ def lock_directory(directory: Path) -> Iterator[None]:
 
 
 def create_private_directory(directory: Path) -> None:
-    if directory.is_dir():
-        return
-    create_private_directory(directory.parent)
     with contextlib.suppress(FileExistsError):
-        directory.mkdir(DIRECTORY_MODE)
+        directory.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True, parent_mode=DIRECTORY_MODE)
 
 
 # --- Bundled files ---

@@ -1,9 +1,9 @@
 """Read and write the directory of certificates and keys on the controller."""
 
-import base64
 import ipaddress
 import os
 import re
+import ssl
 import stat
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -186,9 +186,7 @@ def normalize_pem(data: bytes, suffix: str) -> str:
     non-ASCII characters, leading whitespace. Raises `EncodingError`.
     """
     if suffix == ".crt" and _DER.match(data):
-        lines = base64.encodebytes(data).decode("ascii").replace("\n", "")
-        wrapped = "\n".join(lines[at : at + 64] for at in range(0, len(lines), 64))
-        return f"-----BEGIN CERTIFICATE-----\n{wrapped}\n-----END CERTIFICATE-----\n"
+        return ssl.DER_cert_to_PEM_cert(data)
     text = decode_text(data, errors="surrogateescape")
     blocks = [(match[1], match[0]) for match in _BLOCK.finditer(text)]
     matching = [block for kind, block in blocks if kind in PEM_LABELS[suffix]]

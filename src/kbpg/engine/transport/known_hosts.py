@@ -7,10 +7,10 @@ The file format is that of sshd(8), "SSH_KNOWN_HOSTS FILE FORMAT".
 
 import base64
 import fcntl
+import fnmatch
 import hashlib
 import hmac
 import os
-import re
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -326,11 +326,8 @@ def _matches_patterns(text: str, patterns: Sequence[str]) -> bool:
     """Return whether a pattern matches `text` and no negated (!) pattern does: ssh_config(5), PATTERNS."""
     found = False
     for pattern in patterns:
-        parts = (
-            re.escape(sign) if sign not in "*?" else {"*": ".*", "?": "."}[sign]
-            for sign in pattern.lstrip("!")
-        )
-        if re.fullmatch("".join(parts), text, re.DOTALL):
+        glob = pattern.lstrip("!").replace("[", "[[]")  # only * and ? are special
+        if fnmatch.fnmatchcase(text, glob):
             if pattern.startswith("!"):
                 return False
             found = True
