@@ -594,24 +594,10 @@ QUEUE_DEPTH = 64
 Consumer = Callable[[Iterator[bytes]], object]
 
 
-class _Pipe:
-    """A bounded queue whose consumer may stop reading at any time."""
-
-    def __init__(self) -> None:
-        self._chunks: queue.Queue[bytes | None] = queue.Queue(QUEUE_DEPTH)
-        self.is_reader_closed = False
-
-    def put(self, chunk: bytes | None) -> None:
-        while not self.is_reader_closed:
-            try:
-                self._chunks.put(chunk, timeout=0.5)
-            except queue.Full:
-                continue
-            return
-
-    def __iter__(self) -> Iterator[bytes]:
-        while (chunk := self._chunks.get()) is not None:
-            yield chunk
+def _read_until_shutdown(pipe: queue.Queue[bytes]) -> Iterator[bytes]:
+    with contextlib.suppress(queue.ShutDown):
+        while True:
+            yield pipe.get()
 
 
 def tee(chunks: Iterable[bytes], consumers: Sequence[Consumer]) -> None:
@@ -621,24 +607,25 @@ def tee(chunks: Iterable[bytes], consumers: Sequence[Consumer]) -> None:
     If the source fails, the consumers see a truncated stream (which they detect: a partial archive does not load),
     and the source's error is raised.
     """
-    pipes = [_Pipe() for _ in consumers]
+    pipes = [queue.Queue[bytes](QUEUE_DEPTH) for _ in consumers]
 
-    def consume(consumer: Consumer, pipe: _Pipe) -> object:
+    def consume(consumer: Consumer, pipe: queue.Queue[bytes]) -> object:
         try:
-            return consumer(iter(pipe))
+            return consumer(_read_until_shutdown(pipe))
         finally:
-            pipe.is_reader_closed = True
+            pipe.shutdown()
 
     with awaited_pool(len(consumers)) as pool:
         running = [pool.submit(consume, *pair) for pair in zip(consumers, pipes, strict=True)]
         try:
             for chunk in chunks:
                 for pipe in pipes:
-                    pipe.put(chunk)
-                if all(pipe.is_reader_closed for pipe in pipes):
+                    with contextlib.suppress(queue.ShutDown):  # its consumer has stopped reading
+                        pipe.put(chunk)
+                if all(each.done() for each in running):
                     break
         finally:
             for pipe in pipes:
-                pipe.put(None)
+                pipe.shutdown()
     for done in running:
         done.result()
