@@ -328,26 +328,15 @@ class FactGatherer:
     def facts_for_place(self, place: str) -> Facts:
         return Facts(self.knowledge, place)
 
-    def make_runtime(
-        self,
-        place: str,
-        hosts: Mapping[str, Writer] | None = None,
-        controller: Writer | None = None,
-        heed: Callable[[], None] = lambda: None,
-    ) -> Runtime:
-        """Return the runtime for a fix at `place`. `hosts` and `controller` may be recording wrappers.
-
-        For `heed`, see `Runtime`.
-        """
+    def make_runtime(self, place: str) -> Runtime:
         return Runtime(
             place,
-            self.hosts if hosts is None else hosts,
-            controller or self.controller,
+            self.hosts,
+            self.controller,
             self.context,
             self.facts_for_place(place),
             self.refresh,
             lambda text: self._note(place, text),
-            heed,
         )
 
 

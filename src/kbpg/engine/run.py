@@ -149,9 +149,13 @@ def _fix_resources_at_place(
     mine = [c for c in todo if c.placed.place == place]
     recorded = {name: RecordingWriter(host) for name, host in reading.hosts.items()}
     recorded[CONTROLLER] = RecordingWriter(reading.controller)
-    hosts = {name: recorded[name] for name in reading.hosts}
-    runtime = reading.make_runtime(place, hosts, recorded[CONTROLLER], watch.canary.raise_on_write_outage)
-    runtime = replace(runtime, expect_downtime=watch.canary.expect_downtime)
+    runtime = replace(
+        reading.make_runtime(place),
+        hosts={name: recorded[name] for name in reading.hosts},
+        controller=recorded[CONTROLLER],
+        heed=watch.canary.raise_on_write_outage,
+        expect_downtime=watch.canary.expect_downtime,
+    )
     current = mine[0]
     impact = max(c.impact for c in mine)
     try:
