@@ -265,9 +265,7 @@ class Run:
                 warnings = (
                     item.resource.plan_warnings(self.reading.make_runtime(item.place)) if found.change else []
                 )
-                self._record_outcome(
-                    ResourceOutcome.from_comparison(step, found, status, lines=(*found.lines, *warnings))
-                )
+                self._record_comparison(step, found, status, lines=(*found.lines, *warnings))
         return self.report
 
     def apply(self, steps: Sequence[Step], after: Sequence[Step] = ()) -> Report:
@@ -396,9 +394,7 @@ class Run:
             return False
         lines = found.placed.resource.obstacles(self.reading.make_runtime(found.placed.place))
         if lines:
-            self._record_outcome(
-                ResourceOutcome.from_comparison(step, found, Status.FAILED, lines=tuple(lines))
-            )
+            self._record_comparison(step, found, Status.FAILED, lines=tuple(lines))
         return bool(lines)
 
     def _skip_stage(self, step: Step, stage: Stage) -> None:
@@ -504,8 +500,10 @@ class Run:
             for item in self._items_within_limit(stage)
         ]
 
-    def _record_comparison(self, step: Step, found: Comparison, status: Status) -> None:
-        self._record_outcome(ResourceOutcome.from_comparison(step, found, status))
+    def _record_comparison(
+        self, step: Step, found: Comparison, status: Status, lines: tuple[str, ...] | None = None
+    ) -> None:
+        self._record_outcome(ResourceOutcome.from_comparison(step, found, status, lines=lines))
 
     def _record_outcome(self, outcome: ResourceOutcome) -> None:
         inventory = self.context.inventory
