@@ -19,6 +19,7 @@ from typing import Any, Protocol, cast
 from kbpg.common.errors import HostError, KbpgError, LockLost
 from kbpg.common.local import current_username, home_directory, load_host_script
 from kbpg.engine.transport.settings import DEFAULT_KEYS, Target, resolve_jump_host, resolve_ssh_target
+from kbpg.engine.transport.ssh_config import quote_word
 from kbpg.engine.transport.trust import Trust
 from kbpg.inventory.hosts import Ssh
 
@@ -71,10 +72,7 @@ def format_ssh_command(name: str, address: str, settings: Ssh, command: str) -> 
 
 def quote_ssh_option_path(path: Path) -> str:
     """Quote a path as the value of an ssh option, in which spaces separate values and % starts a token."""
-    text = str(path).replace("%", "%%")
-    if not any(sign in text for sign in " \t\"'\\#"):
-        return text
-    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
+    return quote_word(str(path).replace("%", "%%"))
 
 
 def _known_hosts_options(target: Target) -> list[str]:
