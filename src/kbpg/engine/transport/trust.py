@@ -11,11 +11,12 @@ import threading
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final
 
 from kbpg.common.local import STATE_DIRECTORY, EncodingError, create_state_directory, replace_file
 from kbpg.credentials.certificate_store import LeafCertificate, certificate_file_name, normalize_pem
 from kbpg.inventory.model import Inventory
+from kbpg.inventory.services import Mode
 from kbpg.inventory.types import CA, CLIENT
 lazy from kbpg.credentials.certificates.handshake import load_into_ssl_context
 lazy from kbpg.credentials.certificates.user_supplied import load_user_leaf
@@ -26,7 +27,6 @@ lazy from kbpg.credentials.certificates.user_supplied import load_user_leaf
 # checks it in both modes.
 
 
-Mode = Literal["off", "require"]
 TLS_DIRECTORY: Final = "tls"
 """A subdirectory of each service's configuration directory, on the host and in its container."""
 CERTIFICATE: Final = "server.crt"
@@ -172,26 +172,21 @@ class Trust:
             files += self.renewed_client.certificate if self.renewed_client else b""
         with self._loading:  # all first requests start at once
             if files not in self._contexts:
-                self._contexts[files] = (
-                    self._load_client_ssl_context(client) if client else self._new_verifying_ssl_context()
-                )
+                self._contexts[files] = self._new_ssl_context(client)
         return self._contexts[files]
-
-    def _load_client_ssl_context(self, name: str) -> ssl.SSLContext:
-        leaf = load_user_leaf(self.directory, name)
-        if self.renewed_client and self.renewed_client.key == leaf.key:
-            leaf = self.renewed_client
-        context = self._new_verifying_ssl_context()
-        load_into_ssl_context(context, leaf)
-        return context
 
     @property
     def ssl_context_without_client_cert(self) -> ssl.SSLContext:
         """Return a context without a client certificate: PgBouncer rejects one that it did not request."""
         return self._ssl_context(None)
 
-    def _new_verifying_ssl_context(self) -> ssl.SSLContext:
+    def _new_ssl_context(self, client: str | None) -> ssl.SSLContext:
         """Return a context that verifies like PostgreSQL's and HAProxy's clients, on every Python version."""
         context = ssl.create_default_context(cafile=str(self.ca_file))
         context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST
+        if client:
+            leaf = load_user_leaf(self.directory, client)
+            if self.renewed_client and self.renewed_client.key == leaf.key:
+                leaf = self.renewed_client
+            load_into_ssl_context(context, leaf)
         return context
