@@ -5,16 +5,13 @@ import secrets
 import string
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from types import MappingProxyType
 
 from kbpg.common.secret import Secret
 lazy from kbpg.inventory.model import Inventory
 
-USERS: Mapping[str, str] = MappingProxyType(
-    {"POSTGRES_SUPERUSER": "superuser", "POSTGRES_APP_USER": "app_user"}
-)
+USERS: Mapping[str, str] = frozendict({"POSTGRES_SUPERUSER": "superuser", "POSTGRES_APP_USER": "app_user"})
 """Maps the file's variables for user names, which are not secret, to fields of `Credentials`."""
-PASSWORDS: Mapping[str, str] = MappingProxyType(
+PASSWORDS: Mapping[str, str] = frozendict(
     {
         "POSTGRES_SUPERPASS": "superuser_password",
         "POSTGRES_APP_PASS": "app_password",
@@ -36,7 +33,7 @@ ROLE_PASSWORD_PATTERN = re.compile(r"POSTGRES_ROLE_[A-Z_][A-Z0-9_]*_PASS")
 
 BACKUP_KEY = "BACKUP_KEY"
 """The variable for the key that encrypts the backup repositories."""
-STORE_SECRETS: Mapping[str, tuple[str, ...]] = MappingProxyType(
+STORE_SECRETS: Mapping[str, tuple[str, ...]] = frozendict(
     {"s3": ("BACKUP_S3_KEY", "BACKUP_S3_SECRET"), "azure": ("BACKUP_AZURE_KEY",)}
 )
 """The variables for storage credentials, by repository type. The user must supply them."""
@@ -143,7 +140,7 @@ def generate(
     superuser: str,
     app_user: str,
     extra_secrets: ExtraSecrets = NO_EXTRA_SECRETS,
-    given: Mapping[str, Secret] = MappingProxyType({}),
+    given: Mapping[str, Secret] = frozendict(),
 ) -> Credentials:
     """Return credentials for these users, with a random value for each secret that is not `given`.
 

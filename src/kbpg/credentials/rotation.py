@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from types import MappingProxyType
 
 from kbpg.common.errors import CredentialsError, LockHeld, UsageError, describe_os_error
 from kbpg.common.local import is_locked
@@ -29,7 +28,7 @@ from kbpg.credentials.model import (
     role_password_name,
 )
 
-ROTATABLE_PASSWORDS = MappingProxyType(
+ROTATABLE_PASSWORDS = frozendict(
     {
         "app": "POSTGRES_APP_PASS",
         "superuser": "POSTGRES_SUPERPASS",

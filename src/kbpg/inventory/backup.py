@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, WithJsonSchema
@@ -74,7 +73,7 @@ Times = Annotated[
     WithJsonSchema({"anyOf": [_TIME_SCHEMA, {"type": "array", "minItems": 1, "items": _TIME_SCHEMA}]}),
 ]
 
-REPOSITORY_KEYS: Mapping[str, tuple[tuple[str, ...], tuple[str, ...]]] = MappingProxyType(
+REPOSITORY_KEYS: Mapping[str, tuple[tuple[str, ...], tuple[str, ...]]] = frozendict(
     {
         "host": ((), ("host", "path")),
         "directory": (("path",), ()),

@@ -6,7 +6,6 @@ import os
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any, get_type_hints
 
 from pydantic import ValidationError
@@ -193,7 +192,6 @@ UNKNOWN_SITE = "unknown"
 
 Unsaved = Mapping[Path, bytes]
 """Contents to use instead of those on disk, by real path."""
-_NOTHING_UNSAVED: Unsaved = MappingProxyType({})
 
 
 def load(path: str | os.PathLike[str]) -> Inventory:
@@ -223,7 +221,7 @@ def read_inventory_bytes(path: str | os.PathLike[str]) -> bytes:
         raise InventoryError([f"{file}: cannot be read: {describe_os_error(exc)}"]) from exc
 
 
-def parse(data: bytes | str, path: str | os.PathLike[str], unsaved: Unsaved = _NOTHING_UNSAVED) -> Inventory:
+def parse(data: bytes | str, path: str | os.PathLike[str], unsaved: Unsaved = frozendict()) -> Inventory:
     """Return the inventory in `data` as if it had been read from `path`; raises InventoryError, also `pair_error`."""
     inventory = parse_site(data, path, unsaved)
     if inventory.pair_error:
@@ -231,9 +229,7 @@ def parse(data: bytes | str, path: str | os.PathLike[str], unsaved: Unsaved = _N
     return inventory
 
 
-def parse_site(
-    data: bytes | str, path: str | os.PathLike[str], unsaved: Unsaved = _NOTHING_UNSAVED
-) -> Inventory:
+def parse_site(data: bytes | str, path: str | os.PathLike[str], unsaved: Unsaved = frozendict()) -> Inventory:
     """Like `parse`, but does not raise `pair_error`."""
     inventory = _parse_one_site(data, path, unsaved)
     if inventory.site:
@@ -289,7 +285,7 @@ def _parse_one_site(data: bytes | str, path: str | os.PathLike[str], unsaved: Un
 
 
 def parse_and_validate(
-    data: bytes | str, path: Path = DEFAULT_INVENTORY, unsaved: Unsaved = _NOTHING_UNSAVED
+    data: bytes | str, path: Path = DEFAULT_INVENTORY, unsaved: Unsaved = frozendict()
 ) -> tuple[Inventory | None, list[InventoryProblem]]:
     """Return the inventory in `data` (None if it cannot be built) and all its errors."""
     root, problems = _parse_mapping(data)

@@ -5,7 +5,6 @@ import re
 from collections.abc import Iterator
 from fractions import Fraction
 from functools import cache
-from types import UnionType
 from typing import Annotated, Any, ClassVar, Literal, Union, get_args, get_origin
 
 from pydantic import (
@@ -415,9 +414,7 @@ class Section(BaseModel):
     word: ClassVar[str | None] = None
 
     # defer_build: most sections are validated only as part of the inventory, and need no validator of their own
-    model_config = ConfigDict(
-        frozen=True, extra="forbid", strict=True, validate_default=False, defer_build=True
-    )
+    model_config = ConfigDict(frozen=True, extra="forbid", strict=True, defer_build=True)
 
     @model_validator(mode="before")
     @classmethod
@@ -476,7 +473,7 @@ def _unwrap_annotation(annotation: Any) -> Iterator[Any]:
     """Yield the types in an annotation, unwrapping `X | None` and `Annotated[X, …]` but not lists."""
     if getattr(annotation, "__metadata__", ()):
         yield from _unwrap_annotation(annotation.__origin__)
-    elif isinstance(annotation, UnionType) or get_origin(annotation) is Union:
+    elif get_origin(annotation) is Union:
         for inner in get_args(annotation):
             yield from _unwrap_annotation(inner)
     else:

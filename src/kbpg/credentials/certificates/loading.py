@@ -4,7 +4,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
-from types import MappingProxyType
 
 from kbpg.common.secret import Secret
 from kbpg.credentials.certificate_store import FORMER_CA_FILE, Pki, load, required_alt_names
@@ -22,7 +21,7 @@ def pki_for_inventory(
     renew: bool = False,
     early: bool = True,
     lenient: bool = False,
-    from_hosts: Mapping[str, Secret] = MappingProxyType({}),
+    from_hosts: Mapping[str, Secret] = frozendict(),
 ) -> Pki:
     """Return the inventory's certificates: those the user supplies, or the stored ones, completed in memory.
 

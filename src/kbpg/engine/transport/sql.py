@@ -156,13 +156,12 @@ def connect_via_local_port(
     the certificate of any host in the cluster is accepted. `more` are libpq options; all others have their defaults,
     because kbpg removes libpq's variables from the environment. Raises `psycopg.Error`.
     """
-    # Never send a cleartext password to an unverified server (libpq manual, 34.1.2; new in 16)
-    not_in_clear = {"require_auth": "!password"} if psycopg.pq.version() >= 160000 else {}
     trust = reader.trust
     checked = "verify-full" if named else "verify-ca"
     secure = trust is not None and trust.expects_tls(reader.name, login.port)
     while True:
-        ways: dict[str, Any] = {"host": "127.0.0.1", "sslmode": "prefer", **not_in_clear}
+        # Never send a cleartext password to an unverified server (libpq manual, 34.1.2)
+        ways: dict[str, Any] = {"host": "127.0.0.1", "sslmode": "prefer", "require_auth": "!password"}
         if trust and secure:
             ways = {"host": reader.address, "sslmode": checked, "sslrootcert": str(trust.ca_file)}
         try:
