@@ -63,7 +63,7 @@ def connect(
         raise
 
 
-class SshHost(Writer):
+class SshHost(Writer, AbstractContextManager["SshHost"]):
     """A host with an open SSH connection. Close it, or use it as a context manager.
 
     The holder of the host's lock sets `guard`. While it is set, every command that may change something holds a
@@ -76,9 +76,6 @@ class SshHost(Writer):
         self.guard: HeldLock | None = None
         self._link = link
         self._read_priority: tuple[str, ...] = ()
-
-    def __enter__(self) -> SshHost:
-        return self
 
     def __exit__(self, *exc: object) -> None:
         self.close()
