@@ -13,7 +13,6 @@ from pathlib import Path
 
 from cryptography import x509
 
-from kbpg.common.durable import fsync
 from kbpg.common.errors import CredentialsError
 from kbpg.credentials import storage
 from kbpg.credentials.certificate_store import CA_FILE, FORMER_CA_FILE, NEW_CA_KEY_FILE, Pki, read_file
@@ -80,7 +79,6 @@ def _write(directory: Path, name: str, content: bytes) -> None:
     recipients = storage.recipients(directory.parent, path, directory / CA_KEY_FILE)
     with storage.writing(directory, path):
         storage.write(path, content, recipients if path.suffix == ".key" else ())
-        fsync(directory)
 
 
 def _remove(directory: Path, name: str) -> None:
@@ -88,4 +86,3 @@ def _remove(directory: Path, name: str) -> None:
     with storage.writing(directory, path):
         path.unlink(missing_ok=True)
         storage.encrypted_path(path).unlink(missing_ok=True)
-        fsync(directory)
