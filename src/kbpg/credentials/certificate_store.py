@@ -315,24 +315,17 @@ def read_file(path: Path, *, follow: bool, exposed: dict[Path, int] | None = Non
     """
     kind = kind or path.suffix
     path = storage.locate(path)
-    # O_NONBLOCK: opening a named pipe would wait for a writer.
-    flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | (0 if follow else os.O_NOFOLLOW)
     if not follow and path.is_symlink():
         raise CredentialsError(f"{path}: expected a file, found a symbolic link")
     try:
-        descriptor = os.open(path, flags)
-        try:
-            status = os.fstat(descriptor)
-            if not stat.S_ISREG(status.st_mode):
-                raise CredentialsError(f"{path}: not a regular file")
-            if kind == ".key" and status.st_mode & GROUP_AND_OTHER_BITS and not storage.is_encrypted(path):
-                if exposed is None:
-                    raise CredentialsError(describe_insecure_mode(path, stat.S_IMODE(status.st_mode)))
-                exposed[path] = stat.S_IMODE(status.st_mode)
-            with open(descriptor, "rb", closefd=False) as stream:
-                data = storage.decode(path, stream.read(MAX_BYTES + 1))
-        finally:
-            os.close(descriptor)
+        data, status = storage.read_with_stat(path, MAX_BYTES + 1, follow=follow)
+        if not stat.S_ISREG(status.st_mode):
+            raise CredentialsError(f"{path}: not a regular file")
+        if kind == ".key" and status.st_mode & GROUP_AND_OTHER_BITS and not storage.is_encrypted(path):
+            if exposed is None:
+                raise CredentialsError(describe_insecure_mode(path, stat.S_IMODE(status.st_mode)))
+            exposed[path] = stat.S_IMODE(status.st_mode)
+        data = storage.decode(path, data)
     except FileNotFoundError:
         raise CredentialsError(f"{path}: no such file") from None
     except OSError as error:

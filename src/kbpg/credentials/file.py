@@ -334,9 +334,13 @@ def load(
     """
     file = storage.locate(Path(path))
     try:
-        data, status = _read_with_stat(file)
-        if stat.S_ISREG(status.st_mode):
-            data = storage.decode(file, data)
+        data, status = storage.read_with_stat(file, None if storage.is_encrypted(file) else MAX_BYTES + 1)
+        if not stat.S_ISREG(status.st_mode):
+            raise CredentialsError(
+                f"{file}: expected a file, found {_describe_file_type(status.st_mode)}",
+                hint="move it elsewhere, or set credentials: in the inventory to another file",
+            )
+        data = storage.decode(file, data)
     except FileNotFoundError as exc:
         if file.is_symlink():
             raise CredentialsError(
@@ -346,11 +350,6 @@ def load(
         return None
     except OSError as exc:
         raise CredentialsError(f"{file}: cannot be read: {_describe_read_error(exc)}") from exc
-    if not stat.S_ISREG(status.st_mode):
-        raise CredentialsError(
-            f"{file}: expected a file, found {_describe_file_type(status.st_mode)}",
-            hint="move it elsewhere, or set credentials: in the inventory to another file",
-        )
     if len(data) > MAX_BYTES:
         raise CredentialsError(f"{file}: too large for a credentials file (more than {MAX_BYTES} bytes)")
     try:
@@ -508,20 +507,6 @@ def value_problems(name: str, value: Secret) -> Iterator[str]:
 def _describe_file_type(mode: int) -> str:
     kinds = {stat.S_IFDIR: "a directory", stat.S_IFIFO: "a named pipe", stat.S_IFSOCK: "a socket"}
     return kinds.get(stat.S_IFMT(mode), "a device")
-
-
-def _read_with_stat(file: Path) -> tuple[bytes, os.stat_result]:
-    """Return the first `MAX_BYTES` + 1 bytes of a plain file (none if it is not a regular file), and its status."""
-    # O_NONBLOCK: opening a named pipe would wait for a writer.
-    descriptor = os.open(file, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
-    try:
-        status = os.fstat(descriptor)
-        if not stat.S_ISREG(status.st_mode):
-            return b"", status
-        with open(descriptor, "rb", closefd=False) as stream:
-            return stream.read(None if storage.is_encrypted(file) else MAX_BYTES + 1), status
-    finally:
-        os.close(descriptor)
 
 
 def _describe_read_error(exc: OSError) -> str:

@@ -6,6 +6,7 @@ after an interrupted conversion, or in a checkout that had the plain one. They m
 
 import os
 import re
+import stat
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -43,6 +44,20 @@ def locate(path: Path) -> Path:
     if os.path.lexists(encrypted) and (not os.path.lexists(plain) or any(map(has_members, path.parents))):
         return encrypted
     return plain
+
+
+def read_with_stat(file: Path, limit: int | None, *, follow: bool = True) -> tuple[bytes, os.stat_result]:
+    """Return up to `limit` bytes of a file (none if it is not a regular file), and its status. Raises OSError."""
+    # O_NONBLOCK: opening a named pipe would wait for a writer.
+    descriptor = os.open(file, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | (0 if follow else os.O_NOFOLLOW))
+    try:
+        status = os.fstat(descriptor)
+        if not stat.S_ISREG(status.st_mode):
+            return b"", status
+        with open(descriptor, "rb", closefd=False) as stream:
+            return stream.read(limit), status
+    finally:
+        os.close(descriptor)
 
 
 def decode(path: Path, data: bytes) -> bytes:
