@@ -8,14 +8,13 @@ and every password in use is in one of them.
 
 import fcntl
 import os
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from kbpg.common.errors import CredentialsError, LockHeld, UsageError, describe_os_error
 from kbpg.common.local import is_locked
-from kbpg.common.secret import Secret
 from kbpg.common.wait import Poll
 from kbpg.credentials import storage
 from kbpg.credentials.file import ParsedCredentialsFile, complete_credentials, load, render, write
@@ -91,14 +90,12 @@ def pending_file_path(path: str | os.PathLike[str]) -> Path:
     return storage.locate(file.with_name(f"{file.name}.new"))
 
 
-def start_rotation(
-    found: ParsedCredentialsFile, names: Collection[str], make: Callable[[], Secret] = generate_password
-) -> ParsedCredentialsFile:
+def start_rotation(found: ParsedCredentialsFile, names: Collection[str]) -> ParsedCredentialsFile:
     """Start a rotation: write the new file, with new passwords for `names`, and return its content.
 
     Every other byte is copied from the old file. Raises `CredentialsError`, and then leaves no new file behind.
     """
-    values = {name: make() if name in names else value for name, value in found.values.items()}
+    values = {name: generate_password() if name in names else value for name, value in found.values.items()}
     text = render(complete_credentials(replace(found, values=values)), found)
     path = pending_file_path(found.path)
     write(path, text)

@@ -51,12 +51,11 @@ def is_verifier(value: Secret) -> bool:
     return found is not None and len(found[3]) == len(found[4]) == _KEY_CHARACTERS
 
 
-def make_verifier(password: Secret, *, salt: bytes | None = None) -> str:
-    """Return what PostgreSQL would store for `password`. `salt` is random unless given."""
+def make_verifier(password: Secret) -> str:
+    """Return what PostgreSQL would store for `password`, with a random salt."""
     if is_verifier(password):
         return password.reveal()
-    if salt is None:
-        salt = secrets.token_bytes(SALT_BYTES)
+    salt = secrets.token_bytes(SALT_BYTES)
     stored_key, server_key = _derive_keys(password, salt, ITERATIONS)
     keys = f"{_encode_base64(stored_key)}:{_encode_base64(server_key)}"
     return f"SCRAM-SHA-256${ITERATIONS}:{_encode_base64(salt)}${keys}"

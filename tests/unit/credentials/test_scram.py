@@ -7,6 +7,7 @@ each of these passwords logged in against the verifier computed here.
 import base64
 import json
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given, settings
@@ -21,11 +22,16 @@ STORED = BY_CASE["ascii"]["stored"]
 PASSWORD = Secret(BY_CASE["ascii"]["password"])
 
 
+def verifier_with_salt(password: Secret, salt: bytes) -> str:
+    with patch("secrets.token_bytes", return_value=salt):
+        return make_verifier(password)
+
+
 @pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector["case"])
 def test_verifier_equals_the_one_postgresql_stored(vector: dict[str, str]) -> None:
     password, stored = Secret(vector["password"]), vector["stored"]
     salt = base64.b64decode(stored.split("$")[1].partition(":")[2])
-    assert make_verifier(password, salt=salt) == stored
+    assert verifier_with_salt(password, salt) == stored
     assert verifier_matches(stored, password)
 
 
@@ -93,7 +99,7 @@ def test_a_malformed_or_altered_verifier_does_not_match(stored: str | None) -> N
 def test_stored_key_and_server_key_must_both_match() -> None:
     head, _, server_key = STORED.rpartition(":")
     before, _, _ = head.rpartition("$")
-    other = make_verifier(Secret("another one"), salt=b"0123456789abcdef")
+    other = verifier_with_salt(Secret("another one"), b"0123456789abcdef")
     other_stored, other_server = other.rpartition("$")[2].split(":")
     assert not verifier_matches(f"{head}:{other_server}", PASSWORD)
     assert not verifier_matches(f"{before}${other_stored}:{server_key}", PASSWORD)
@@ -105,10 +111,10 @@ def test_stored_key_and_server_key_must_both_match() -> None:
     st.binary(min_size=1, max_size=32),
 )
 def test_round_trip(password: str, salt: bytes) -> None:
-    stored = make_verifier(Secret(password), salt=salt)
+    stored = verifier_with_salt(Secret(password), salt)
     assert stored.startswith("SCRAM-SHA-256$4096:")
     assert verifier_matches(stored, Secret(password))
-    assert stored == make_verifier(Secret(password), salt=salt)
+    assert stored == verifier_with_salt(Secret(password), salt)
     assert not verifier_matches(stored, Secret(password + "a"))
 
 

@@ -89,9 +89,12 @@ def test_new_file_differs_only_in_the_rotated_passwords(found: ParsedCredentials
     assert stat.S_IMODE(found.path.stat().st_mode) == 0o600
 
 
-def test_new_file_with_unexpected_content_aborts_the_rotation(found: ParsedCredentialsFile) -> None:
+def test_new_file_with_unexpected_content_aborts_the_rotation(
+    found: ParsedCredentialsFile, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rotation, "generate_password", lambda: found.values["PATRONI_REST_PASS"])
     with pytest.raises(CredentialsError, match="content differs from what kbpg just wrote"):
-        rotation.start_rotation(found, ["PATRONI_REST_PASS"], lambda: found.values["PATRONI_REST_PASS"])
+        rotation.start_rotation(found, ["PATRONI_REST_PASS"])
     assert not rotation.pending_file_path(found.path).exists()
     assert rotation.load_unfinished_rotation(found.path, ExtraSecrets(ROLES)) is None
 
