@@ -17,6 +17,7 @@ from kbpg.inventory.types import (
     Section,
     SshPort,
     Text,
+    matching,
 )
 
 ROLE_PLACEHOLDER = "{role}"
@@ -31,18 +32,12 @@ def _validate_user_dn(value: str) -> str:
     return value
 
 
-def _validate_server(value: str) -> str:
-    if ":" in value:
-        raise ValueError(f"expected a host name or an IPv4 address, got {format_value(value)}")
-    return value
-
-
 def _validate_line(value: str) -> str:
     return str(parse_record(value))
 
 
 UserDn = Annotated[Text, AfterValidator(_validate_user_dn), STRING_SCHEMA]
-Server = Annotated[Endpoint, AfterValidator(_validate_server), STRING_SCHEMA]
+Server = Annotated[Endpoint, matching(r"[^:]+", "a host name or an IPv4 address"), STRING_SCHEMA]
 HbaLine = Annotated[Text, AfterValidator(_validate_line), STRING_SCHEMA]
 
 

@@ -371,25 +371,6 @@ def validate_identifier(value: str) -> str:
     return value
 
 
-def validate_cluster_name(value: str) -> str:
-    if not re.fullmatch(r"[a-z][a-z0-9_-]{0,39}", value):
-        raise ValueError(
-            "expected 1 to 40 lower-case letters, digits, _ and -, starting with a letter (it is Patroni's scope and "
-            f"part of file names), got {format_value(value)}"
-        )
-    return value
-
-
-def validate_host_name(value: str) -> str:
-    """Require one lower-case RFC 1123 label, so that no two hosts get the same replication slot name."""
-    if not re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", value):
-        raise ValueError(
-            "expected 1 to 63 lower-case letters, digits and -, not starting or ending with - (it becomes the "
-            f"Patroni member name and, with _ for -, a replication slot name), got {format_value(value)}"
-        )
-    return value
-
-
 def validate_address(value: str) -> str:
     try:
         parsed = ipaddress.ip_address(value)

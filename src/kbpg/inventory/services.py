@@ -58,18 +58,6 @@ from kbpg.inventory.types import Network as ClientNetwork
 # --- Image builds and host preparation ---
 
 
-def _validate_build_arg_name(value: str) -> str:
-    if not value.isascii() or not value.isidentifier():
-        raise ValueError(f"expected the name of a build argument, got {format_value(value)}")
-    return value
-
-
-def _validate_docker_network(value: str) -> str:
-    if any(c.isspace() for c in value) or value.startswith("-"):
-        raise ValueError(f"expected the name of a Docker network such as host, got {format_value(value)}")
-    return value
-
-
 def _validate_package_name(value: str) -> str:
     # Debian Policy 5.6.1, and 5.6.12 for the version
     if not re.fullmatch(r"[a-z0-9][a-z0-9+.-]+(=[A-Za-z0-9][A-Za-z0-9.+~:-]*)?", value):
@@ -80,8 +68,10 @@ def _validate_package_name(value: str) -> str:
 
 
 PackageName = Annotated[Text, AfterValidator(_validate_package_name), STRING_SCHEMA]
-ArgumentName = Annotated[str, AfterValidator(_validate_build_arg_name), STRING_SCHEMA]
-Network = Annotated[Text, AfterValidator(_validate_docker_network), STRING_SCHEMA]
+ArgumentName = Annotated[
+    str, matching(r"[A-Za-z_][A-Za-z0-9_]*", "the name of a build argument"), STRING_SCHEMA
+]
+Network = Annotated[Text, matching(r"(?!-)\S+", "the name of a Docker network such as host"), STRING_SCHEMA]
 Builder = Literal["auto", "controller", "first_db"]
 ManagedOrReport = Literal["managed", "report"]
 ManagedOrOff = Literal["managed", "off"]

@@ -238,13 +238,24 @@ Identifier = Annotated[
     _string_schema("^(?!pg_)[a-z_][a-z0-9_]*$", maxLength=63),
 ]
 ClusterName = Annotated[
-    Text, AfterValidator(document.validate_cluster_name), _string_schema("^[a-z][a-z0-9_-]*$", maxLength=40)
+    Text,
+    matching(
+        r"[a-z][a-z0-9_-]{0,39}",
+        "1 to 40 lower-case letters, digits, _ and -, starting with a letter (it is Patroni's scope and part of "
+        "file names)",
+    ),
+    _string_schema("^[a-z][a-z0-9_-]*$", maxLength=40),
 ]
 HostName = Annotated[
     Text,
-    AfterValidator(document.validate_host_name),
+    matching(
+        r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?",
+        "1 to 63 lower-case letters, digits and -, not starting or ending with - (it becomes the Patroni member "
+        "name and, with _ for -, a replication slot name)",
+    ),
     _string_schema("^[a-z0-9]([a-z0-9-]*[a-z0-9])?$", maxLength=63),
 ]
+"""One lower-case RFC 1123 label, so that no two hosts get the same replication slot name."""
 Address = Annotated[
     Text, AfterValidator(document.validate_address), WithJsonSchema({"type": "string", "format": "ipv4"})
 ]
