@@ -103,7 +103,6 @@ def check_memberships(inventory: Inventory) -> Iterator[Violation]:
     """Memberships must name known roles, must not lead to superuser privileges, and must not form a cycle."""
     c = inventory.cluster
     known = {c.app_user, *(role.name for role in inventory.roles)}
-    above = {role.name: set(role.member_of) for role in inventory.roles}
     for index, role in enumerate(inventory.roles):
         yield from find_duplicates(("roles", index, "member_of"), role.member_of)
         for position, group in enumerate(role.member_of):
@@ -119,18 +118,8 @@ def check_memberships(inventory: Inventory) -> Iterator[Violation]:
                     f"{describe_unknown_role(group, known)}, or a predefined role: "
                     f"{_format_names(ALLOWED_PREDEFINED_ROLES)}",
                 )
-            elif role.name in _transitive_memberships(group, above):
+            elif role.name == group or role.name in groups_of(inventory, group):
                 yield place, f"{role.name} would be a member of itself"
-
-
-def _transitive_memberships(start: str, above: dict[str, set[str]]) -> set[str]:
-    found = {start}
-    todo = [start]
-    while todo:
-        more = above.get(todo.pop(), set()) - found
-        found |= more
-        todo += more
-    return found
 
 
 @rule("roles")
