@@ -57,9 +57,9 @@ def check_proxy_count(inventory: Inventory) -> Iterator[Violation]:
         yield ("proxies",), "expected at least one host"
 
 
-def _hosts_with_paths(inventory: Inventory) -> list[tuple[Loc, str, str]]:
+def _hosts_with_paths(inventory: Inventory) -> list[tuple[Loc, Host]]:
     lists = (("db", inventory.db), ("proxies", inventory.proxies))
-    return [((name, i), host.name, host.address) for name, hosts in lists for i, host in enumerate(hosts)]
+    return [((name, i), host) for name, hosts in lists for i, host in enumerate(hosts)]
 
 
 @rule()
@@ -67,12 +67,12 @@ def check_unique_hosts(inventory: Inventory) -> Iterator[Violation]:
     """Names and addresses are unique, except that one proxy may repeat both of a db host."""
     names: dict[str, Loc] = {}
     addresses: dict[str, Loc] = {}
-    for loc, name, address in _hosts_with_paths(inventory):
-        earlier = names.get(name)
-        if earlier and earlier[0] != loc[0] and addresses.get(address) == earlier:
-            names[name] = addresses[address] = loc
+    for loc, host in _hosts_with_paths(inventory):
+        earlier = names.get(host.name)
+        if earlier and earlier[0] != loc[0] and addresses.get(host.address) == earlier:
+            names[host.name] = addresses[host.address] = loc
             continue
-        for seen, key, value in ((names, "name", name), (addresses, "address", address)):
+        for seen, key, value in ((names, "name", host.name), (addresses, "address", host.address)):
             first = seen.setdefault(value, loc)
             if first != loc:
                 both = ": a db host that is also a proxy has the same name and address in both lists"
@@ -102,46 +102,43 @@ def check_virtual_ip(inventory: Inventory) -> Iterator[Violation]:
 
 @rule()
 def check_reserved_host_names(inventory: Inventory) -> Iterator[Violation]:
-    for loc, name, _ in _hosts_with_paths(inventory):
-        if name in RESERVED_HOST_NAMES:
-            yield (*loc, "name"), f'"{name}" is reserved: kbpg already uses {name}.crt and {name}.key'
+    for loc, host in _hosts_with_paths(inventory):
+        if host.name in RESERVED_HOST_NAMES:
+            yield (*loc, "name"), f'"{host}" is reserved: kbpg already uses {host}.crt and {host}.key'
 
 
-def _ssh_targets(inventory: Inventory) -> Iterator[tuple[Loc, str, str, Host]]:
-    entries = (*inventory.db, *inventory.proxies)
-    for (loc, name, address), host in zip(_hosts_with_paths(inventory), entries, strict=True):
-        if host in inventory.hosts:
-            yield loc, name, address, host
+def _ssh_targets(inventory: Inventory) -> list[tuple[Loc, Host]]:
+    return [(loc, host) for loc, host in _hosts_with_paths(inventory) if host in inventory.hosts]
 
 
 @rule("ssh")
 def check_unique_ssh_targets(inventory: Inventory) -> Iterator[Violation]:
     seen: dict[tuple[str, int, str | None], Host] = {}
-    for loc, name, address, host in _ssh_targets(inventory):
+    for loc, host in _ssh_targets(inventory):
         ssh = inventory.ssh_settings_for(host)
-        server, port = ssh.host or address, ssh.port or SSH_PORT
+        server, port = ssh.host or host.address, ssh.port or SSH_PORT
         first = seen.setdefault((server, port, ssh.jump), host)
-        if first is not host and first.address != address and first.name != name:
+        if first is not host and first.address != host.address and first.name != host.name:
             place = (*loc, "ssh", "host") if ssh.host else (*loc, "address")
             yield place, f"{server} port {port} is already the SSH address of {first.name}"
 
 
 @rule("cluster.load_balancer")
 def check_load_balancer_is_external(inventory: Inventory) -> Iterator[Violation]:
-    for _, name, address in _hosts_with_paths(inventory):
-        if inventory.cluster.load_balancer == address:
+    for _, host in _hosts_with_paths(inventory):
+        if inventory.cluster.load_balancer == host.address:
             yield (
                 ("cluster", "load_balancer"),
-                f'"{address}" is the address of {name}: use an address outside the cluster, or null',
+                f'"{host.address}" is the address of {host.name}: use an address outside the cluster, or null',
             )
 
 
 @rule("ssh")
 def check_jump_host_is_not_target(inventory: Inventory) -> Iterator[Violation]:
-    for loc, name, address, host in _ssh_targets(inventory):
+    for loc, host in _ssh_targets(inventory):
         ssh = inventory.ssh_settings_for(host)
         if ssh.jump:
             _, server, port = split_jump_host(ssh.jump)
-            if (server, port or SSH_PORT) == (ssh.host or address, ssh.port or SSH_PORT):
+            if (server, port or SSH_PORT) == (ssh.host or host.address, ssh.port or SSH_PORT):
                 place: Loc = (*loc, "ssh", "jump") if host.ssh.jump else ("ssh", "jump")
-                yield place, f"{name} cannot be its own jump host"
+                yield place, f"{host.name} cannot be its own jump host"
