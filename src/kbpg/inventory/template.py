@@ -12,7 +12,7 @@ from kbpg.common.text import escape_unprintable
 from kbpg.inventory import document
 from kbpg.inventory.consensus import NewConsensus
 from kbpg.inventory.document import InventoryProblem
-from kbpg.inventory.edit import remove_key, set_string_value, set_value, to_yaml_string
+from kbpg.inventory.edit import remove_key, replace_scalars, set_string_value, set_value, to_yaml_string
 from kbpg.inventory.load import parse_and_validate
 from kbpg.inventory.majors import NEW_CLUSTER_MAJOR, NEW_CLUSTER_PYTHON
 
@@ -187,13 +187,9 @@ def render_inventory(answers: Answers) -> str:
         text = set_value(text, place, str(setting))
     for key, hosts in (("db", answers.db), ("proxies", answers.proxies)):
         text = _replace_hosts(text, key, hosts or ())
-    return _set_repository_host(text, answers.proxies[-1].name) if answers.proxies else text
-
-
-def _set_repository_host(text: str, proxy: str) -> str:
-    """Name `proxy` as the repository host. The default is the last proxy, which changes when one is added."""
-    _, name = document.parse_yaml(text)[0].find(("backup", "repositories", 0, "host"))
-    return text[: name.start] + to_yaml_string(proxy) + text[name.end :] if name else text
+    if answers.proxies:  # the default is the last proxy, which changes when one is added
+        text = replace_scalars(text, {("backup", "repositories", 0, "host"): answers.proxies[-1].name})
+    return text
 
 
 def _replace_hosts(text: str, key: str, hosts: tuple[NamedAddress, ...]) -> str:
