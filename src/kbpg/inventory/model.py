@@ -301,23 +301,6 @@ PRESETS: Mapping[str, Mapping[str, Mapping[str, int]]] = {
 """Name → section → key → value, in the units of the keys: seconds, and milliseconds for HAProxy's intervals."""
 
 
-def apply_preset_defaults(value: Any) -> Any:
-    """Return the raw inventory with its preset's values filled in for the keys that it does not set.
-
-    A value that is not a mapping, or has an unknown preset, is returned unchanged for the models to reject.
-    """
-    if not isinstance(value, Mapping):
-        return value
-    name = value.get("failover", DEFAULT_PRESET)
-    preset = PRESETS.get(name.lower()) if isinstance(name, str) else None
-    filled = dict(value)
-    for section, keys in (preset or {}).items():
-        given = filled.get(section)
-        if given is None or isinstance(given, Mapping):
-            filled[section] = {**keys, **(given or {})}
-    return filled
-
-
 # --- The inventory ---
 
 
@@ -421,7 +404,20 @@ class Inventory(Section):
     @model_validator(mode="before")
     @classmethod
     def _fill_preset_defaults(cls, value: Any) -> Any:
-        return apply_preset_defaults(value)
+        """Return the raw inventory with its preset's values filled in for the keys that it does not set.
+
+        A value that is not a mapping, or has an unknown preset, is returned unchanged for the models to reject.
+        """
+        if not isinstance(value, Mapping):
+            return value
+        name = value.get("failover", DEFAULT_PRESET)
+        preset = PRESETS.get(name.lower()) if isinstance(name, str) else None
+        filled = dict(value)
+        for section, keys in (preset or {}).items():
+            given = filled.get(section)
+            if given is None or isinstance(given, Mapping):
+                filled[section] = {**keys, **(given or {})}
+        return filled
 
     @property
     def path(self) -> Path:
