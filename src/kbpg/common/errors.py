@@ -1,29 +1,5 @@
 """The errors that kbpg raises deliberately, and their exit codes.
 
-The hierarchy::
-
-    KbpgError                      1   a failure: message, optional detail lines and hint
-    ├── InputError                 2   invalid input; nothing was changed
-    │   ├── InventoryError             all problems of an inventory at once
-    │   ├── CredentialsError           unusable credentials file
-    │   │   └── EncryptionError        wrong key, damaged file
-    │   └── UsageError                 conflicting options, unknown step or host
-    ├── HostError                      failure on one named host
-    │   ├── Unreachable                no connection: refused, timed out, no route
-    │   │   └── LoginTimeout           the connection was accepted, but the SSH login timed out
-    │   ├── HostKeyError               unknown key not accepted, or changed key
-    │   ├── AccessDenied               SSH authentication or sudo failed
-    │   ├── ConnectionLost             the session closed while a command was running
-    │   ├── LockLost                   the host's lock was lost, so no further changes are made there
-    │   ├── CommandFailed              a command exited with a non-zero code
-    │   └── CommandTimeout             a command timed out
-    ├── PreflightFailed                hosts do not meet the requirements; nothing was changed
-    ├── NotConverged                   a resource still differs after its fix
-    ├── WriteOutage                    a change interrupted writes for longer than announced
-    ├── LockHeld                       another kbpg is changing these hosts
-    └── Refused                        the operation would put data or credentials at risk
-        └── LongTransactions           it would have to cut a transaction
-
 All commands share the exit codes: 0 converged or healthy; 1 failed or critical; 2 invalid usage, inventory or
 credentials (nothing was changed); 3 `plan` found changes, `config show` found a difference or a pending restart, or
 `diagnose` found only warnings. Ctrl-C is 130 (`cli/console.py`).
