@@ -150,7 +150,9 @@ def generate(
     own = {role: given.get(role_password_name(role)) or generate_password() for role in extra_secrets.roles}
     external = {name: given.get(name) or generate_password() for name in extra_secrets.external}
     names = frozenset((*PASSWORDS, *extra_secrets.names)) - given.keys()
-    return Credentials(superuser, app_user, **passwords, roles=own, external=external, generated=names)
+    return Credentials(
+        superuser, app_user, **passwords, roles=own, external=external, generated=names, previous=None
+    )
 
 
 def all_secrets(credentials: Credentials) -> tuple[Secret, ...]:

@@ -371,6 +371,16 @@ def validate_identifier(value: str) -> str:
     return value
 
 
+def validate_host_name(value: str) -> str:
+    """Require one lower-case RFC 1123 label, so that no two hosts get the same replication slot name."""
+    if not re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", value):
+        raise ValueError(
+            "expected 1 to 63 lower-case letters, digits and -, not starting or ending with - (it becomes the "
+            f"Patroni member name and, with _ for -, a replication slot name), got {format_value(value)}"
+        )
+    return value
+
+
 def validate_address(value: str) -> str:
     try:
         parsed = ipaddress.ip_address(value)

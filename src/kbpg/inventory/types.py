@@ -248,14 +248,9 @@ ClusterName = Annotated[
 ]
 HostName = Annotated[
     Text,
-    matching(
-        r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?",
-        "1 to 63 lower-case letters, digits and -, not starting or ending with - (it becomes the Patroni member "
-        "name and, with _ for -, a replication slot name)",
-    ),
+    AfterValidator(document.validate_host_name),
     _string_schema("^[a-z0-9]([a-z0-9-]*[a-z0-9])?$", maxLength=63),
 ]
-"""One lower-case RFC 1123 label, so that no two hosts get the same replication slot name."""
 Address = Annotated[
     Text, AfterValidator(document.validate_address), WithJsonSchema({"type": "string", "format": "ipv4"})
 ]
