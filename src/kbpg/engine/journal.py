@@ -33,8 +33,8 @@ from kbpg.common.parallel import awaited_pool
 from kbpg.common.secret import MASK, Secret, mask_sql_passwords
 from kbpg.common.version import kbpg_version
 from kbpg.credentials.model import all_secrets
-from kbpg.engine.context import Context
 from kbpg.inventory.build_args import secret_args
+lazy from kbpg.engine.context import Context
 
 # --- Parsing ---
 # A journal may come from an older kbpg (no begin and end lines), be truncated or corrupt, or not be ours at all.
