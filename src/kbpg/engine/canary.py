@@ -423,7 +423,8 @@ class RollbackLog:
                 made.undo(runtime)
             except Exception as error:  # noqa: BLE001 (as above)
                 failed[made.name] = f"{made.name}: {to_user_error(error).message}"
-                _remove_loaded_marker(runtime, made)
+                with suppress(HostError):  # the host may be lost, which `failed` already reports
+                    _remove_loaded_marker(runtime, made)
         return failed
 
 

@@ -15,7 +15,7 @@ from tests.fakes.clock import Clock
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import CountingHost, Value, context, hosts, path, put, run, stage, step
 
-from kbpg.common.errors import WriteOutage
+from kbpg.common.errors import ConnectionLost, WriteOutage
 from kbpg.engine import canary
 from kbpg.engine import run as run_module
 from kbpg.engine.canary import Route, WriteCanary
@@ -196,6 +196,20 @@ def test_a_service_whose_rollback_fails_is_no_longer_marked_as_loaded(cluster: C
     error = only_failure(cluster.apply(stage(("db-1", reload))))
     assert any(re.fullmatch("not rolled back: .*reload failed", line) for line in error.detail)
     assert cluster.has("db-1", "marker") is None
+
+
+def test_a_host_that_is_lost_during_a_rollback_does_not_hide_its_result(cluster: Cluster) -> None:
+    lost = ConnectionLost("db-1", "the SSH connection was lost")
+
+    def lose_host(runtime: Runtime) -> None:
+        cluster.hosts["db-1"].run = Mock(side_effect=lost)
+        raise lost
+
+    reload = Kept("bad", marker="marker", loads=True)
+    reload.prepare_undo = lambda runtime, change: lose_host
+    error = only_failure(cluster.apply(stage(("db-1", reload), ("db-2", Kept("bad")))))
+    assert f"not rolled back: db-1 · value:bad: {lost.message}" in error.detail
+    assert "rolled back: db-2 · value:bad" in error.detail
 
 
 class Started(Value):
