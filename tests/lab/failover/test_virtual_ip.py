@@ -32,7 +32,7 @@ def test_virtual_ip(cluster):
 def an_address_in_use_is_refused(cluster):
     address, started = f"{cluster.addresses[VIRTUAL]}/32 dev eth0", cluster.started()
     mac = cluster.sh(DB[1], f"ip addr add {address}; cat /sys/class/net/eth0/address").strip()
-    ran = cluster.kbpg("apply-all")
+    ran = cluster.kbpg("apply-all", "--yes")  # the firewall will lock this machine out of Patroni's port
     cluster.sh(DB[1], f"ip addr del {address}")
     assert (ran.code != 0, mac in ran.output) == (True, True), ran.output
     assert cluster.started() == started
