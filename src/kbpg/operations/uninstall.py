@@ -304,7 +304,7 @@ def _user_mounted_directories(context: Context) -> list[str]:
 _SESSIONS = f"""\
 select coalesce(host(client_addr), 'local'), application_name ~ '^(kbpg|Patroni)', pid
 from pg_catalog.pg_stat_activity where pid <> pg_backend_pid()
-  and usename not in ('{METRICS_ROLE}', '{STREAM_ROLE}')
+  and usename not in ('{METRICS_ROLE}', '{POOLER_ROLE}', '{STREAM_ROLE}')
   and (backend_type = 'client backend' or (backend_type = 'walsender' and usename <> '{REPLICATION_USER}'))"""  # noqa: S608 (a constant)
 
 
