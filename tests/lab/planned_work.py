@@ -34,6 +34,8 @@ class Work:
     @property
     def param(self):
         marks = [pytest.mark.layout(self.layout), *[pytest.mark.keeps_cluster] * self.keeps_cluster]
+        if self.command.startswith("upgrade"):
+            marks.append(pytest.mark.postgresql_16)
         return pytest.param(self, id=self.name, marks=marks)
 
 

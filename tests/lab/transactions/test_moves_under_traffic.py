@@ -4,8 +4,6 @@ import pytest
 from tests.lab.planned_work import MOVES
 from tests.lab.planned_work_checks import assert_completes_without_errors
 
-pytestmark = pytest.mark.postgresql_16
-
 
 @pytest.mark.parametrize("work", [each.param for each in MOVES])
 def test_it_completes_without_an_error_for_pooled_clients(cluster, work, speed_limit):

@@ -4,8 +4,6 @@ import pytest
 from tests.lab.planned_work import MOVES, Work, new_version
 from tests.lab.planned_work_checks import assert_nothing_restarts_until_cut
 
-pytestmark = pytest.mark.postgresql_16
-
 
 def prepare_first(lab, stack):
     version = new_version(lab, stack)
