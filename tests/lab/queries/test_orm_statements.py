@@ -15,6 +15,7 @@ def test_variants_probes_and_evictions(cluster):
         return [each for each in statements(*options) if (each["text"] or "").startswith(LOOKUP)]
 
     cluster.edit(query_history={})
+    cluster.set("postgresql", parameters={"pg_stat_statements.track_utility": "on"})  # counts cursors
     cluster.apply()
     for command in ("diagnose", "status", "validate", "advise"):
         cluster.kbpg(command)
@@ -29,7 +30,7 @@ def test_variants_probes_and_evictions(cluster):
         connection.execute("SELECT pg_sleep(5)")
         with connection.transaction():
             for number in range(4000):
-                connection.execute(f'SAVEPOINT "s1_x{number}"; RELEASE SAVEPOINT "s1_x{number}"')
+                connection.execute(f'DECLARE "c1_x{number}" CURSOR FOR SELECT 1; CLOSE "c1_x{number}"')
     cluster.until(lambda: cluster.json("queries", *RECORDED)["evictions"], 120, "the evictions", 5)
     print(cluster.kbpg("queries").output, cluster.kbpg("queries", *RECORDED).output, sep="\n")
 
