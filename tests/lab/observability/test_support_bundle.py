@@ -1,7 +1,7 @@
 """The commands of docs/hetzner.md on a cluster with every feature that fits, and then its support bundle.
 
 Not enabled: Raft and an external etcd, a load balancer, your own CA (each excludes what is), a second site, further
-replicas and repository types, apt sources, LDAP (which the image of 16 lacks), and an upgrade or import in progress.
+replicas and repository types, apt sources, LDAP, and an upgrade or import in progress.
 """
 
 import base64
