@@ -125,7 +125,9 @@ def test_unidentified_holder_is_reported_as_another_user() -> None:
 
 @pytest.mark.external
 @pytest.mark.parametrize(("wait_timeout", "told"), [(0, "running"), (HANG_TIMEOUT, "ok")])
-def test_the_last_command_of_a_killed_kbpg_is_waited_for(wait_timeout: int, told: str, tmp_path: Path) -> None:
+def test_the_last_command_of_a_killed_kbpg_is_waited_for(
+    wait_timeout: int, told: str, tmp_path: Path
+) -> None:
     """Uses the real lock script, with a command that holds its file as kbpg's commands do."""
     script = lock._LOCK_SCRIPT.replace("exec cat >/dev/null", "")
     argv = ["flock", "--shared", str(tmp_path / "kbpg.commands.lock"), "sh", "-c", "echo began; read line"]
