@@ -15,7 +15,7 @@ from kbpg.capabilities.backup.operations.restore_rollback import COPY_KEPT, COPY
 from kbpg.capabilities.backup.services.restore_state import RestorePhase
 from kbpg.capabilities.registry import CAPABILITIES
 from kbpg.cli.console import Console
-from kbpg.common.errors import HostError, Refused
+from kbpg.common.errors import HostError, NotConverged, Refused
 from kbpg.engine.options import Options
 from kbpg.on_host.backup.host import ARCHIVE_HOLD_FILE
 from kbpg.on_host.backup.planner import Target
@@ -121,6 +121,27 @@ def test_the_remedy_for_a_reused_timeline_restores_a_new_copy(cluster, monkeypat
 def test_a_copy_that_has_served_is_not_described_as_kept(cluster):
     error = fail_restore(cluster, function="_require_copy_has_leader_lock")
     assert error.detail == ("the restored data is live on db-3",)
+
+
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_commits_do_not_wait_on_a_copy_that_took_the_lock_of_a_lost_primary(cluster, has_quorum):
+    """Patroni stays paused, so no replica can follow the copy."""
+    suspensions = []
+
+    def suspend(runtime, host):
+        suspensions.append(host)
+        if not has_quorum:
+            raise NotConverged("no quorum")
+
+    def lose_the_primary():
+        cluster.stop("db-1")
+        cluster.advance()
+
+    with patch.object(restore, "allow_single_copy", suspend):
+        error = fail_restore(cluster, before=lose_the_primary)
+    assert error.detail == ("the restored data is live on db-3",)
+    assert cluster.paused
+    assert suspensions == ["db-3"]
 
 
 def test_the_state_file_of_a_host_that_was_down_does_not_revive_the_cutover(cluster):

@@ -15,7 +15,7 @@ from kbpg.capabilities.backup.operations.restore_copy import (
     ELECTION_TIMEOUT,
     current_primary,
 )
-from kbpg.capabilities.backup.operations.restore_finish import finish_cutover
+from kbpg.capabilities.backup.operations.restore_finish import finish_cutover, reported_only
 from kbpg.capabilities.backup.operations.restore_placement import (
     has_placeholder,
     run_agent_with_patroni_stopped,
@@ -101,6 +101,9 @@ def cut_over(runtime: Runtime, change: Cutover) -> CutoverResult:
             if roll_back_cutover(runtime, replace(change, stage=SERVING) if done.waited else change):
                 end_failed_cutover(runtime, change)
             elif isinstance(error, KbpgError):
+                # It may have taken the lock of a lost primary, and no replica follows while Patroni is paused
+                with reported_only(runtime):
+                    allow_single_copy(runtime, change.to)
                 error.detail = (*error.detail, f"the restored data is live on {change.to}")
                 error.hint = "once every host is back, run kbpg apply-all to finish the restore"
             raise
