@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tests.migration.servers import programs
 
 
 class Servers:
@@ -76,16 +77,11 @@ class Servers:
             self.ask(each, statements, database)
 
 
-@pytest.fixture(scope="module")
-def servers() -> Iterator[Servers]:
+@pytest.fixture(scope="module", params=[16, 18])
+def servers(request: pytest.FixtureRequest) -> Iterator[Servers]:
     """Both servers, running."""
-    found = shutil.which("initdb") or max(
-        map(str, Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=""
-    )
-    if not found:
-        pytest.skip("needs PostgreSQL (postgresql)")
     with tempfile.TemporaryDirectory(prefix="kbpg-") as base:
-        running = Servers(Path(base), Path(found).resolve().parent)
+        running = Servers(Path(base), programs(request.param))
         try:
             running.start()
             yield running

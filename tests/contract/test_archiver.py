@@ -1,7 +1,6 @@
 """The archiver queries on a real PostgreSQL, from standby through promotion to a working archive."""
 
 import os
-import shutil
 import subprocess
 import tempfile
 import time
@@ -10,23 +9,21 @@ from pathlib import Path
 import psycopg
 import pytest
 from tests.fakes.small_cluster import context
+from tests.migration.servers import programs
 
 from kbpg.capabilities.backup.services.archiver import ArchiverFact
 from kbpg.capabilities.backup.services.wal_stream import SafeFact
 
 
-@pytest.fixture
-def standby():
+@pytest.fixture(params=[16, 18])
+def standby(request):
     """Yield a connection to a standby with an old waiting segment, and its data directory."""
-    initdb = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default="")
-    if not initdb:
-        pytest.skip("needs PostgreSQL (postgresql)")
     with tempfile.TemporaryDirectory(prefix="kbpg-") as base:
         data, user = Path(base) / "data", 65534 if os.geteuid() == 0 else None
         os.chown(base, user or -1, -1)
 
         def run(program, *words):
-            argv = [Path(initdb).resolve().with_name(program), "-D", data, *words]
+            argv = [programs(request.param) / program, "-D", data, *words]
             subprocess.run(argv, cwd=base, user=user, check=True)
 
         run("initdb", "-U", "admin", "-A", "trust", "-E", "UTF8", "--locale=C", "-N")
