@@ -55,10 +55,7 @@ def member(request, monkeypatch):
 
     found = request.getfixturevalue("alice")
     found.pki = load(found.inventory).pki_path
-    found.stop_at_session = lambda: [
-        monkeypatch.setattr(f"kbpg.cli.{module}.open_session", open_and_stop)
-        for module in ("session_setup", "inspecting.status")
-    ]
+    found.stop_at_session = lambda: monkeypatch.setattr("kbpg.cli.session_setup.open_session", open_and_stop)
     return found
 
 
