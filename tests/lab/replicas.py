@@ -35,8 +35,14 @@ def standbys(lab):
 
 
 def await_healthy(lab, voters=DB):
-    lab.until(lambda: len(standbys(lab)) == len(voters) - 1, 90, "synchronous standbys")
-    assert {lab.leader(), *standbys(lab)} == set(voters)
+    def all_voters_confirm_commits():
+        """A new primary may list a standby, drop it while it catches up, and list it again."""
+        found = standbys(lab)
+        assert found <= set(voters), found
+        return len(found) == len(voters) - 1
+
+    lab.until(all_voters_confirm_commits, 90, "synchronous standbys")
+    assert lab.leader() in voters
     lab.until(lambda: lab.kbpg("status").code == 0, 60, Diagnosis(lab))
     store = lab.json("consensus", "status")
     assert store["healthy"]
