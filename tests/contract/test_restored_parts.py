@@ -126,8 +126,9 @@ from pg_database where datname = '%s'
 def test_database_is_restored_with_its_properties_and_privileges(
     app: Servers, bring: Callable[..., Loaded], how: str
 ) -> None:
-    if "icu" in how and not app.ask(app.copy, "select 1 from pg_collation where collname = 'und-x-icu'"):
-        pytest.skip("this PostgreSQL has no ICU")
+    has_icu = app.ask(app.copy, "select 1 from pg_collation where collname = 'und-x-icu'")
+    if "icu" in how and not has_icu and app.ask(app.copy, "show server_version").startswith("16."):
+        pytest.skip("this build of PostgreSQL 16 has no ICU")
     app.ask(
         app.copy,
         f"""
