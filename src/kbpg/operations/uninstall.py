@@ -319,8 +319,8 @@ class PoolFact(pgbouncer.ConsoleFact[tuple[int, tuple[int, ...]]]):
 def count_connected_clients(runtime: Runtime) -> dict[str, int]:
     """Return the number of clients by connection path, omitting unused paths and unresponsive hosts.
 
-    A session from a proxy is an HAProxy client unless a PgBouncer lists its pid. PgBouncer's server connections that
-    last served kbpg still have its application_name.
+    A session from a proxy is an HAProxy client unless a PgBouncer lists its pid. The other site's PgBouncers are not
+    queried, so their idle server connections count too.
     """
     context = runtime.context
     pool = PoolFact(pgbouncer.console_login(context))
@@ -335,10 +335,16 @@ def count_connected_clients(runtime: Runtime) -> dict[str, int]:
         int(pid) for where, ours, pid in rows if where in proxies and not (ours and where in nodes)
     )  # two hosts may use the same pid
     pooled = Counter(pid for _, servers in pools for pid in servers)
+    peer = context.inventory.peer
+    peer_proxies = {str(proxy.address) for proxy in peer.proxies} if peer else set()
+    others = [where for where, ours, _ in rows if where not in proxies and not ours]
     ways = {
         "through PgBouncer": sum(clients for clients, _ in pools),
         "through HAProxy": (through - pooled).total(),
-        "on the db hosts": sum(where not in proxies and not ours for where, ours, _ in rows),
+        "on the db hosts": sum(where not in peer_proxies for where in others),
+        "through the other site's proxies, or idle in their pools": sum(
+            where in peer_proxies for where in others
+        ),
     }
     return {way: count for way, count in ways.items() if count}
 

@@ -1,8 +1,12 @@
 """Counting clients: direct HAProxy clients are distinguished from PgBouncer connections by backend PID."""
 
-import pytest
-from tests.fakes.small_cluster import PROXIES, runtime
+from dataclasses import replace
 
+import pytest
+from tests.fakes.small_cluster import PROXIES, context, runtime
+from tests.fakes.two_sites import write_inventories
+
+from kbpg.inventory.load import load
 from kbpg.operations.uninstall import _SESSIONS, PoolFact, count_connected_clients
 from kbpg.services import pgbouncer
 from kbpg.services.sql_facts import RowsFact
@@ -30,3 +34,15 @@ def test_a_client_of_haproxy_is_counted(
         PROXIES[0]: {pool.key: (0, tuple(servers))},
     }
     assert count_connected_clients(runtime("cluster", {}, answers)) == through
+
+
+def test_the_other_sites_proxies_are_told_from_direct_clients(tmp_path) -> None:
+    inventory = load(write_inventories(tmp_path)[0])
+    site = replace(context(), inventory=inventory)
+    sessions = RowsFact(site.superuser_login(), "sessions", _SESSIONS, live=True)
+    rows = ((str(inventory.peer.proxies[0].address), False, 10), ("198.51.100.7", False, 11))
+    there = replace(runtime("cluster", {}, {"a-db": {sessions.key: rows}}), context=site)
+    assert count_connected_clients(there) == {
+        "on the db hosts": 1,
+        "through the other site's proxies, or idle in their pools": 1,
+    }

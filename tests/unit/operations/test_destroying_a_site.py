@@ -67,6 +67,12 @@ def test_which_names_confirm(destroy, reports, accepted):
     assert {name for name in (None, "kb", *names) if destroy(name, reports)} == accepted
 
 
+def test_a_wrong_name_is_refused_before_force_is_suggested(destroy, monkeypatch):
+    monkeypatch.setattr(command, "why_not_destroy", MagicMock())
+    assert not destroy("kb", [SOURCE])
+    command.why_not_destroy.assert_not_called()
+
+
 @pytest.mark.parametrize(("later", "deleted"), [(STANDBY, True), (SOURCE, False)])
 def test_the_role_is_read_again_after_the_prompt(destroy, monkeypatch, capsys, later, deleted):
     terminal = io.StringIO("kb/a/standby\n")

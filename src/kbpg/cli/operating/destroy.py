@@ -132,6 +132,8 @@ def _confirm_and_destroy(
     console.stop_spinner()
     console.log(format_removal_plan(session, before, removal_options))
     console.log([Line(text, Style.WARNING) for text in target.describe_site()])
+    if removal_options.with_data and confirm is not None:
+        _require_confirmed(target, confirm)
     if refusal := why_not_destroy(runtime, before, removal_options):
         raise refusal
     if removal_options.with_data:
@@ -142,8 +144,8 @@ def _confirm_and_destroy(
     # Inspect again: the prompt has no time limit, so the roles may have changed or clients reconnected
     before = uninstall.read_state_before_removal(runtime)
     target = _read_target(runtime)
-    if removal_options.with_data and confirm not in target.confirmations:
-        raise _unconfirmed(target)
+    if removal_options.with_data:
+        _require_confirmed(target, confirm)
     return target, uninstall.destroy(runtime, before, removal_options)
 
 
@@ -155,10 +157,12 @@ def _ask_for_name(console: Console, target: Target) -> str | None:
     return console.prompt(f'the data of {name} will be deleted permanently; type "{name}" to continue')
 
 
-def _unconfirmed(target: Target) -> Refused:
+def _require_confirmed(target: Target, confirm: str | None) -> None:
+    if confirm in target.confirmations:
+        return
     if target.site is None:
-        return Refused("nothing was removed: that is not the cluster's name")
-    return Refused(
+        raise Refused("nothing was removed: that is not the cluster's name")
+    raise Refused(
         "nothing was removed: the confirmation must name this site and its current role",
         detail=target.describe_site(),
         hint=f"to delete this site's data anyway, use --confirm {target.full_name}",
