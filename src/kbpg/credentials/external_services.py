@@ -27,12 +27,16 @@ class ExternalCertificates:
     ca: bytes
     client: LeafCertificate | None
     expiry: tuple[tuple[Path, datetime], ...]
+    is_strict: bool = False
+    """Whether the service's certificates must conform to RFC 5280."""
 
     @cached_property
     def ssl_context(self) -> ssl.SSLContext:
         """Return a context that verifies the same on every Python version."""
         context = ssl.create_default_context(cadata=self.ca.decode())
         context.verify_flags = DEFAULT_VERIFY_FLAGS
+        if self.is_strict:
+            context.verify_flags |= ssl.VERIFY_X509_STRICT
         if self.client:
             load_into_ssl_context(context, self.client)
         return context

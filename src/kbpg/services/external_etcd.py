@@ -172,7 +172,8 @@ class ExternalEtcdFact(MemberFact):
 
     @property
     def key(self) -> str:
-        return f"etcd:external:{self.prefix}"
+        is_strict = self.certificates and self.certificates.is_strict
+        return f"etcd:external:{self.prefix}{':strict' if is_strict else ''}"
 
     @contextmanager
     def _connect(self, host: Reader, endpoint: EtcdEndpoint, timeout: float) -> Iterator[etcd.EtcdClient]:

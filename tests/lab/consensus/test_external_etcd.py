@@ -20,6 +20,15 @@ openssl req -x509 $key -subj /CN=etcd-ca -keyout ca-key.pem -out ca.pem
 openssl req -x509 $leaf -subj /O=etcd -addext subjectAltName=IP:$1 -keyout server-key.pem -out server.pem
 openssl req -x509 $leaf -subj /O=patroni -keyout client-key.pem -out client.pem
 """
+REWRITE_CA = """
+openssl x509 -in ca.pem -signkey ca-key.pem -days 3650 -out new.pem -extfile /dev/stdin <<END
+basicConstraints=critical,CA:TRUE
+keyUsage=critical,keyCertSign,cRLSign
+subjectKeyIdentifier=hash
+END
+mv new.pem ca.pem
+"""
+"""As in docs/tls.md."""
 
 
 class Etcd:
@@ -89,6 +98,7 @@ def test_external_etcd(cluster, tmp_path):
     etcd = Etcd(cluster, tmp_path)
     etcd.install()
     cluster.edit(consensus="external-etcd", external_etcd=etcd.settings)
+    a_ca_that_patroni_would_reject_is_refused_until_it_is_rewritten(cluster, tmp_path)
     the_keys_of_another_cluster_prevent_the_migration(cluster, etcd)
     the_migration_causes_no_client_error(cluster, etcd)
     the_password_is_not_exposed(cluster)
@@ -100,6 +110,11 @@ def assert_refused(cluster, message):
     started, ran = cluster.started(), cluster.kbpg("apply-all", "--yes")
     assert (ran.code, message in " ".join(ran.output.split())) == (1, True), ran.output
     assert cluster.started() == started
+
+
+def a_ca_that_patroni_would_reject_is_refused_until_it_is_rewritten(cluster, directory):
+    assert_refused(cluster, "rejects etcd's certificates")
+    subprocess.run(["sh", "-ec", REWRITE_CA], cwd=directory, check=True)
 
 
 def the_keys_of_another_cluster_prevent_the_migration(cluster, etcd):

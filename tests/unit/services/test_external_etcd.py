@@ -1,5 +1,6 @@
 """An external etcd: its settings, its certificates, and when Patroni must not use its keys."""
 
+import ssl
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
@@ -12,7 +13,7 @@ from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context, hosts, kn
 from kbpg.common.errors import CredentialsError, InventoryError, Refused, UsageError
 from kbpg.common.secret import Secret
 from kbpg.credentials.certificates.issuing import certificate_pem, create_ca_certificate, key_pem, new_key
-from kbpg.credentials.external_services import load_etcd_certificates
+from kbpg.credentials.external_services import ExternalCertificates, load_etcd_certificates
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.operations.consensus import store_operations
@@ -29,7 +30,7 @@ from kbpg.services.files import FileState
 from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.running_config import _parse_secrets_file
 from kbpg.steps.node import patroni_container_spec, render_patroni_config, render_patroni_secrets
-from kbpg.steps.resources.external_etcd import ExternalEtcdKeys
+from kbpg.steps.resources.external_etcd import ExternalEtcdAccess, ExternalEtcdKeys
 
 VIEW = ExternalEtcdView(None, True, 2, 9, 0, {})
 HTTPS = "https://192.0.2.31:2379"
@@ -225,3 +226,22 @@ def test_concurrent_clients_share_a_login_unless_it_hangs(timeout, logs_in_again
         first.may_finish.set()
     assert second.headers == {"Authorization": "token"}
     assert second.logging_in.is_set() == logs_in_again
+
+
+@pytest.mark.parametrize(("python", "is_refused"), [("3.12", False), ("3.15", True)])
+def test_certificates_that_patronis_python_would_reject_are_refused(python, is_refused):
+    settings = {"endpoints": HTTPS, "ca": "ca.pem"}
+    given = context(
+        yaml.safe_dump(
+            {"consensus": "external-etcd", "external_etcd": settings, "versions": {"python": python}}
+        )
+    )
+    ca = certificate_pem(create_ca_certificate(new_key(), "etcd", datetime.now(UTC)))
+    access = ExternalEtcdAccess(replace(given, etcd_certificates=ExternalCertificates(ca, None, ())))
+    rejected = combine_results({"e1:2379": "CA cert does not include key usage extension"})
+    answers = {
+        fact.key: rejected if fact.certificates.ssl_context.verify_flags & ssl.VERIFY_X509_STRICT else VIEW
+        for fact in access.facts
+    }
+    problem = access.problem(knowing({"db-1": answers}, "db-1"))
+    assert ("key usage" in "".join(problem)) is is_refused

@@ -34,6 +34,11 @@ class HandshakeResult:
     strictly: str | None = None
 
 
+def verifies_strictly(python: str) -> bool:
+    """Return whether this Python version requires certificates to conform to RFC 5280."""
+    return tuple(map(int, python.split("."))) >= (3, 13)
+
+
 def verify_by_handshake(server: LeafCertificate, client: LeafCertificate, ca: str) -> HandshakeResult:
     """Run a mutual TLS handshake between peers that present these certificates and trust the CA `ca`."""
     strictly = _handshake_error(server, client, ca, DEFAULT_VERIFY_FLAGS | ssl.VERIFY_X509_STRICT)

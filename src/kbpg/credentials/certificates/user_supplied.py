@@ -18,7 +18,7 @@ from kbpg.credentials.certificate_store import (
     key_file_name,
     read_file,
 )
-from kbpg.credentials.certificates.handshake import rfc5280_violations, verify_by_handshake
+from kbpg.credentials.certificates.handshake import rfc5280_violations, verifies_strictly, verify_by_handshake
 from kbpg.credentials.certificates.issuing import certificate_pem, placeholder_leaf
 from kbpg.credentials.certificates.parsing import (
     CLIENT_ONLY,
@@ -38,8 +38,6 @@ from kbpg.credentials.certificates.parsing import (
 )
 from kbpg.inventory.types import CA, CLIENT
 
-STRICT_PYTHON = (3, 13)
-"""The first Python version that requires certificates to conform to RFC 5280."""
 _UNSUPPORTED_SIGNATURE = (
     "is signed with an algorithm that SCRAM channel binding does not support (RFC 5929, 4.1),"
 )
@@ -176,7 +174,7 @@ class _UserCertificateReader:
         python: str,
     ) -> None:
         authority = self.authority.decode()
-        strict = tuple(map(int, python.split("."))) >= STRICT_PYTHON
+        strict = verifies_strictly(python)
         good = None
         for name, shown in (*hosts.items(), (CLIENT, client)):
             file = certificate_file_name(name)

@@ -1,5 +1,7 @@
 """What an external etcd must satisfy before Patroni may use it. kbpg cannot repair any of it."""
 
+from dataclasses import replace
+
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Requirement
@@ -7,6 +9,7 @@ from kbpg.services.consensus_record import find_record, record_facts
 from kbpg.services.data_directory import Ownership, cluster_record_fact, data_directory_fact
 from kbpg.services.external_etcd import ExternalEtcdFact, ExternalEtcdView
 from kbpg.services.patroni import NodeFact
+lazy from kbpg.credentials.certificates.handshake import verifies_strictly
 
 MANUAL = "docs/etcd.md#use-an-existing-etcd"
 
@@ -17,17 +20,29 @@ class ExternalEtcdAccess(Requirement):
     id = "etcd:access"
 
     def __init__(self, context: Context) -> None:
+        self._python = context.inventory.versions.python
         self._view = ExternalEtcdFact.from_context(context)
-        self.facts = (self._view,)
+        self._patroni_view = self._view
+        if context.etcd_certificates and verifies_strictly(self._python):
+            strict = replace(context.etcd_certificates, is_strict=True)
+            self._patroni_view = replace(self._view, certificates=strict)
+        self.facts = (self._view, self._patroni_view)
 
     def problem(self, facts: Facts) -> list[str]:
         view = facts.get(self._view)
-        if view.has_quorum:
-            return []
-        return [
-            f"cannot read and write {self._view.prefix} in etcd: {'; '.join(view.endpoint_errors)}",
-            f"hint: check external_etcd in the inventory, and etcd itself ({MANUAL})",
-        ]
+        if not view.has_quorum:
+            return [
+                f"cannot read and write {self._view.prefix} in etcd: {'; '.join(view.endpoint_errors)}",
+                f"hint: check external_etcd in the inventory, and etcd itself ({MANUAL})",
+            ]
+        view = facts.get(self._patroni_view)
+        if not view.has_quorum:
+            return [
+                f"Python {self._python}, which Patroni runs on (versions.python), rejects etcd's certificates: "
+                + "; ".join(view.endpoint_errors),
+                f'hint: make them conform to RFC 5280, or set versions.python: "3.12" ({MANUAL})',
+            ]
+        return []
 
 
 class ExternalEtcdKeys(Requirement):
