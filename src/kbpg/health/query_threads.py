@@ -79,7 +79,7 @@ class QueryBatch:
         )
 
     def answer_times(self, host: str) -> list[float]:
-        """Return when the host's queries ended (`time.monotonic`), except those that timed out."""
+        """Return when each group last answered (`time.monotonic`). A script answers one query after the other."""
         return [job.answered_at for job in self._jobs if job.host == host and job.answered_at is not None]
 
 
@@ -101,7 +101,11 @@ class _QueryJob:
         self.facts = facts
         self.fact_keys = {fact.key for fact in facts}
         self.answered_at: float | None = None
-        self._readers = {name: reader for name, reader in readers.items() if name == host}
+        self._readers = {
+            name: reader.with_output_listener(self._record_answer)
+            for name, reader in readers.items()
+            if name == host
+        }
         self.task = run_in_background(self._query, deciding, slot)
 
     def _query(self, deciding: Sequence[_QueryJob], slot: AbstractContextManager[object]) -> Facts:
@@ -113,8 +117,11 @@ class _QueryJob:
             gather(self._readers, knowledge, {self.host: self.facts})
         results = Facts(knowledge, self.host)
         if not all(isinstance(results.get_error(fact, self.host), NoAnswer) for fact in self.facts):
-            self.answered_at = time.monotonic()
+            self._record_answer()
         return results
+
+    def _record_answer(self) -> None:
+        self.answered_at = time.monotonic()
 
     def get_results(self, deadline: float) -> dict[str, object]:
         """Return the results, or `FactTimeout` for each if the job is unfinished. Re-raises the job's exception."""

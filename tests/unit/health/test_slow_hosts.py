@@ -117,6 +117,25 @@ def test_a_query_that_hangs_on_a_slow_host_is_still_hung(clock: Clock) -> None:
     assert type(query(Delayed("late", 12, clock), hung).get_error(hung, "db-1")) is FactTimeout
 
 
+@pytest.mark.parametrize(("pause", "is_hung"), [(5, False), (25, True)])
+def test_a_long_script_is_awaited_while_it_prints(clock: Clock, pause: int, is_hung: bool) -> None:
+    class PrintingHost(Host):
+        def with_output_listener(self, listener):
+            self.listener = listener
+            return self
+
+        def read(self, questions, **_):
+            for _ in range(25 // pause):
+                clock.block(pause)
+                self.listener()
+            return {each.key: Output(NOT_FOUND_STATUS, "", "") for each in questions}
+
+    file = FileFact("/etc/one")
+    facts = query(file, host=PrintingHost("db-1"))
+    assert isinstance(facts.get_error(file, "db-1"), FactTimeout) is is_hung
+    assert (slowness(facts) is None) is is_hung
+
+
 @pytest.mark.parametrize(("is_paused", "is_awaited"), [(False, True), (True, False)])
 @pytest.mark.parametrize("query_as", [WritableSessionFact, lambda login: ClientQueryFact("127.0.0.1", login)])
 def test_a_query_that_a_paused_pgbouncer_holds_is_not_awaited(query_as, is_paused, is_awaited):

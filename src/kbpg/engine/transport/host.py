@@ -10,7 +10,7 @@ import re
 import shlex
 import socket
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
@@ -189,6 +189,10 @@ class Reader(Protocol):
         return
 
     def with_min_timeout(self, seconds: float) -> Reader:
+        return self
+
+    def with_output_listener(self, listener: Callable[[], None]) -> Reader:
+        """Return a reader that calls `listener` whenever a script of `read` has printed something."""
         return self
 
     def lower_read_priority(self) -> None:

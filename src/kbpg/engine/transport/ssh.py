@@ -5,7 +5,7 @@ import secrets
 import shlex
 import socket
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import cast
 
@@ -76,6 +76,7 @@ class SshHost(Writer, AbstractContextManager["SshHost"]):
         self.guard: HeldLock | None = None
         self._link = link
         self._read_priority: tuple[str, ...] = ()
+        self._output_listener: Callable[[], None] = lambda: None
 
     def __exit__(self, *exc: object) -> None:
         self.close()
@@ -108,6 +109,7 @@ class SshHost(Writer, AbstractContextManager["SshHost"]):
                 record.session = session
                 session.send_stdin_and_eof(composed.text)
                 for stream, data in session.iter_output():
+                    self._output_listener()
                     # Do not wait for EOF: a process that a query left running may keep the output open.
                     if reading.add_output(stream == STDOUT, data):
                         break
@@ -121,6 +123,11 @@ class SshHost(Writer, AbstractContextManager["SshHost"]):
         extended = copy.copy(self)
         extended.min_timeout = seconds
         return extended
+
+    def with_output_listener(self, listener: Callable[[], None]) -> SshHost:
+        listened = copy.copy(self)
+        listened._output_listener = listener
+        return listened
 
     def lower_read_priority(self) -> None:
         self._read_priority = _LOW_PRIORITY
