@@ -8,7 +8,7 @@ from kbpg.common.local import load_host_script
 from kbpg.common.text import escape_unprintable
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, NotKnown, ShellFact
-from kbpg.engine.transport.host import Output
+from kbpg.engine.transport.host import LOW_PRIORITY, Output
 from kbpg.services.consensus import consensus_store
 from kbpg.services.layout import CONTAINER_DATA_PATH, HAPROXY, PATRONI, PGBOUNCER, host_paths
 
@@ -154,8 +154,9 @@ class DataProbeFact(ShellFact[ProbeResult]):
 
 
 def _probe_command(container: str, peers: Sequence[str]) -> str:
+    """A process in a container does not inherit the script's priority, and would compete with the service."""
     inside = ["timeout", str(PROBE_TIMEOUT), "sh", "-c", _VERIFY_SERVICE, "verify", container]
-    return shlex.join(["docker", "exec", container, *inside, *peers])
+    return shlex.join(["docker", "exec", container, *LOW_PRIORITY, *inside, *peers])
 
 
 def _parse_results(lines: Sequence[str]) -> tuple[ProbeResult, ...]:

@@ -92,6 +92,8 @@ RELEASE_TIMEOUT = 2.0
 """Seconds to wait for a released background command to exit, if it has no work left."""
 DEFAULT_TIMEOUT = 60.0
 """Default timeout of a command, in seconds. No command runs without one."""
+LOW_PRIORITY = ("nice", "-n", "5")
+"""A third of a normal process's CPU share. With less, a busy host could not be diagnosed in time."""
 
 
 @dataclass(frozen=True)

@@ -31,8 +31,6 @@ from kbpg.engine.transport.tunnel import PortForward
 from kbpg.inventory.hosts import Ssh
 
 _MAX_STDERR_BYTES = 1 << 16  # bytes of a streamed command's standard error, for its error message
-_LOW_PRIORITY = ("nice", "-n", "5")
-"""A third of a normal process's CPU share. With less, a busy host could not be diagnosed in time."""
 
 
 def connect(
@@ -130,7 +128,7 @@ class SshHost(Writer, AbstractContextManager["SshHost"]):
         return listened
 
     def lower_read_priority(self) -> None:
-        self._read_priority = _LOW_PRIORITY
+        self._read_priority = host.LOW_PRIORITY
 
     def _incomplete_script_error(
         self, reading: host.ScriptOutput, session: CommandSession, seconds: float, timeout: float
