@@ -14,7 +14,7 @@ from kbpg.services.host_probes import MOUNTS_PROBE, NODE_MAX_AGE, ProbesFact, Ru
 pytestmark = pytest.mark.external
 DOCKER = """#!/bin/sh
 shift 2
-[ "$1" = timeout ] && exec printf 'configuration\\tok\\t\\t\\n'
+[ "$1" = nice ] && exec printf 'configuration\\tok\\t\\t\\n'
 "$@" | sed "s|{root}/inside/|{root}/outside/|"
 """
 
