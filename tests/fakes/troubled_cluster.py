@@ -80,7 +80,6 @@ class TroubledCluster:
         replacements = {
             "cli.session.opening.connect_all": self._connect,
             "cli.session_setup.open_session": self._open_session,
-            "cli.building.credentials.open_session": self._open_session,
             "cli.building.replace_ca.apply_steps": self._apply_steps,
             "capabilities.sites.restrictions.site_report": lambda context, facts: self._site_report(context),
             "capabilities.sites.restrictions.is_cluster_initialized": self._is_initialized,
