@@ -27,3 +27,7 @@ def test_sessions_end_only_with_their_nodes_role(scenario):
 def test_pgbouncer_is_not_sent_to_another_proxy_while_the_nodes_restart():
     inventory = context("tls: off\n").inventory
     run_scenario(inventory, "closing.py", "pgbouncer_stays_while_the_nodes_refuse_connections")
+
+
+def test_pgbouncer_uses_the_replicas_in_turn_and_another_client_stays_on_one():
+    run_scenario(context("tls: off\n").inventory, "closing.py", "only_pgbouncer_alternates_between_replicas")

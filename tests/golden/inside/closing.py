@@ -145,6 +145,15 @@ def pgbouncer_stays_while_the_nodes_refuse_connections():
     assert poll_as_pgbouncer() == ["ready"]
 
 
+def only_pgbouncer_alternates_between_replicas():
+    def nodes_reached_from(address):
+        sessions = [socket.create_connection((PROXY, READS), source_address=(address, 0)) for _ in range(40)]
+        return [node_of(session) for session in sessions]
+
+    assert nodes_reached_from("127.0.0.1") in ([2, 3] * 20, [3, 2] * 20)
+    assert nodes_reached_from("127.0.3.1") in ([2] * 40, [3] * 40)
+
+
 def checks_reuse_their_connections():
     time.sleep(SETTLE)
     before = sum(node.connections for node in nodes.values())
