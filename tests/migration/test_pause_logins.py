@@ -16,6 +16,8 @@ from tests.fakes.small_cluster import context
 from tests.fakes.waiting import HANG_TIMEOUT, until
 from tests.migration.servers import AS_OWNER, Node, give_to_server
 
+from kbpg.cluster import process_pause
+from kbpg.cluster.login_burst import FEW_DATABASES
 from kbpg.cluster.pool_freeze import PoolFreeze
 from kbpg.cluster.pooler_pause import PgBouncerControl
 from kbpg.cluster.process_pause import ProcessPause
@@ -135,6 +137,33 @@ def test_no_client_is_rejected_if_one_arrives_between_the_check_for_logins_and_p
             late.pgconn.send_query(b"select 1")
             until(lambda: waiting_clients(server) == 2 or select.select([late], [], [], 0)[0])
         assert [each.pgconn.get_result().error_message for each in (racing, late)] == [b"", b""]
+
+
+def test_with_many_databases_pause_waits_for_a_login_that_outlasts_the_brief_wait(server, monkeypatch):
+    monkeypatch.setattr(process_pause, "LOGIN_TIMEOUT", 0)
+    databases = [f"{{name: shop{number}}}" for number in range(FEW_DATABASES + 1)]
+    control = PgBouncerControl(context(f"databases: [{', '.join(databases)}]\n"), FakeHost("px-1"))
+    with pooled(server, APPLICATION) as busy, pooled(server, APPLICATION) as early, closing(control):
+        busy.execute("begin")
+        control.prepare_pause("a switchover", "db-1")
+        with ExitStack() as stall:
+            stall.enter_context(stalled_logins(server))
+            early.pgconn.send_query(b"select 1")
+            until(lambda: waiting_clients(server) == 1)
+
+            def end_stall_after_the_wait(process):
+                has_no_login = process_pause.await_no_server_login(process._for_pause)
+                assert {"key": "paused", "value": "no"} in show(server, "STATE")
+                stall.close()
+                waits.append(has_no_login)
+                return has_no_login
+
+            waits = []
+            monkeypatch.setattr(ProcessPause, "await_no_server_login", end_stall_after_the_wait)
+            control.pause()
+        assert (waits[0], waits[-1]) == (False, True)
+        assert early.pgconn.get_result().error_message == b""
+        control.resume_clients()
 
 
 def test_a_pool_without_a_size_of_its_own_is_still_limited(server):

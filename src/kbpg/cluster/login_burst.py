@@ -22,12 +22,16 @@ POLL_INTERVAL = 0.2
 _CONNECTED_COLUMNS = ("sv_active", "sv_idle", "sv_used", "sv_tested")
 
 
+def may_have_login_bursts(context: Context) -> bool:
+    return len(context.inventory.other_databases) > FEW_DATABASES
+
+
 def await_end_of_login_burst(context: Context, host: Writer) -> int:
     """Wait while this proxy's pools are logging in, and make progress. Call it before anyone is paused.
 
     Return the server connections that it has counted, which are none if there are few databases.
     """
-    if len(context.inventory.other_databases) <= FEW_DATABASES:
+    if not may_have_login_bursts(context):
         return 0
     stall = StallTimer(STALL_TIMEOUT)
     most_connected = 0

@@ -13,7 +13,7 @@ from datetime import datetime
 
 lazy import psycopg
 
-from kbpg.cluster.login_burst import await_end_of_login_burst
+from kbpg.cluster.login_burst import await_end_of_login_burst, may_have_login_bursts
 from kbpg.cluster.pool_freeze import PoolFreeze
 from kbpg.cluster.process_pause import RESUME_TIMEOUT, ProcessPause
 from kbpg.cluster.workflow import OpeningSession, UnfinishedWork
@@ -21,6 +21,7 @@ from kbpg.common.errors import HostError, KbpgError
 from kbpg.common.local import detached_script, load_host_script
 from kbpg.common.parallel import parallel_map, run_in_background
 from kbpg.common.phases import Begins, Phase, Progress
+from kbpg.common.wait import Poll
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
@@ -275,8 +276,12 @@ class PgBouncerControl:
             self._guard.announce_end_of_freeze()
 
     def _pause_process(self, process: ProcessPause) -> None:
-        self.send_heartbeat()  # a reconnect has no thread for it
-        process.await_no_server_login()
+        # Other proxies may be paused already, so a new burst of logins gets only a part of the time limit
+        burst_timeout = pause_time_limit(self._context) / 2 if may_have_login_bursts(self._context) else 0
+        for _ in Poll(burst_timeout, 0):
+            self.send_heartbeat()  # a reconnect has no thread for it
+            if self.over or process.await_no_server_login():
+                break
         with self._lock:
             if not self.over:  # after Ctrl-C, another thread may have stopped the guard
                 process.send_pause()

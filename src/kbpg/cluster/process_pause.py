@@ -24,8 +24,8 @@ ALREADY_PAUSED = re.compile("already (suspended/)?paused")
 """From admin_cmd_pause in PgBouncer's src/admin.c. Version 1.26 has no SUSPEND."""
 
 
-def await_no_server_login(console: ProcessConsole) -> None:
-    """Wait briefly until the process is not logging in to a server.
+def await_no_server_login(console: ProcessConsole) -> bool:
+    """Wait briefly until the process is not logging in to a server. Return False if it still is.
 
     PAUSE aborts such a login, and PgBouncer counts that as a failure. After RESUME it then rejects every client
     that is not queued yet, until another login succeeds (`per_loop_pause` and `check_fast_fail` in 1.24.1).
@@ -34,7 +34,9 @@ def await_no_server_login(console: ProcessConsole) -> None:
     with suppress(OSError, psycopg.Error), sql.disconnect_after(console.connection, RESUME_TIMEOUT):
         for _ in Poll(LOGIN_TIMEOUT, CONSOLE_POLL_INTERVAL):
             if not any(row["sv_login"] for row in console.show("POOLS")):
-                return
+                return True
+        return False
+    return True
 
 
 class ProcessPause:
@@ -46,8 +48,8 @@ class ProcessPause:
         self._reply: Future[None] | None = None
         self.freeze = PoolFreeze(for_resume)
 
-    def await_no_server_login(self) -> None:
-        await_no_server_login(self._for_pause)
+    def await_no_server_login(self) -> bool:
+        return await_no_server_login(self._for_pause)
 
     def send_pause(self) -> None:
         self._reply = run_in_background(self._for_pause.execute, "PAUSE")
