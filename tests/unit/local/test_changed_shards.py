@@ -63,6 +63,7 @@ def test_the_map_names_only_existing_shards(shards):
                 "takeover-recent",
                 "tls",
                 "sessions",
+                "sessions-many",
                 "docker",
             },
         ),
