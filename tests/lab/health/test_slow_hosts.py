@@ -31,6 +31,14 @@ def cpu_limit(hosts, cores):
         set_quota(-1)
 
 
+def cores_for(multiplications_per_second):
+    """Return the fraction of one of this machine's cores that is as fast as that."""
+    count = 10_000_000
+    started = time.process_time()
+    sum(number * number for number in range(count))
+    return (time.process_time() - started) * multiplications_per_second / count
+
+
 def faults_of(ran):
     """Return the warnings and critical findings of `diagnose --json`, by (host, id)."""
     findings = json.loads(ran.out)["findings"]
@@ -97,8 +105,9 @@ def test_a_starved_proxy_is_a_warning(cluster):
 
 
 def test_concurrent_diagnoses_of_a_starved_cluster_report_nothing_critical(cluster):
+    """A slow machine needs a larger share. With less, etcd misses Patroni's timeouts, and the primary is fenced."""
     primary = cluster.leader()
-    with cpu_limit(HOSTS, 0.2):
+    with cpu_limit(HOSTS, max(0.2, cores_for(1_600_000))):
         runs = [cluster.start("diagnose", "--json") for _ in range(3)]
         status = cluster.kbpg("status")
         documents = [json.loads(run.communicate(timeout=300)[0]) for run in runs]
