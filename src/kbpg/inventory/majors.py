@@ -54,7 +54,8 @@ _PG18 = replace(
     _PG17,
     number=18,
     last_year_of_support=2030,
-    oldest_components={"pgvector": "0.8.1", "patroni": "4.0.7"},
+    # No replica can stream from an invalidated slot, which an older Patroni does not recreate
+    oldest_components={"pgvector": "0.8.1", "patroni": "4.1.4"},
     oldest_pgvector_image="0.8.1",
     has_parent_directory_volume=True,
     reports_search_path=True,

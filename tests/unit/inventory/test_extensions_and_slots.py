@@ -97,7 +97,7 @@ def test_only_slots_turn_on_standby_feedback():
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ("versions: {postgresql: 18, patroni: 3.3.11}", "expected 4.0.7 or newer for PostgreSQL 18"),
+        ("versions: {postgresql: 18, patroni: 4.1.3}", "expected 4.1.4 or newer for PostgreSQL 18"),
         ("roles: [{name: a, member_of: [pg_maintain]}]", "requires PostgreSQL 17"),
         ("roles: [{name: a, login: false, replication: true}]", "requires login"),
         (

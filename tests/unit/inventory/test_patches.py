@@ -33,12 +33,16 @@ def test_a_new_inventory_needs_none():
         ("\nfailover: fast", "\nfailover: instant", {*INSTANT, "etcd-failsafe"}),
         ("\nfailover: fast", "\nfailover: balanced", {"etcd-failsafe"}),
         ("#synchronous: strict", "synchronous: quorum", set()),
-        ("#patroni: 5.0.0", "patroni: 4.0.7", {"rest-idle-timeout"}),
         ("#patroni: 5.0.0", "patroni: 4.1.5", {"rest-idle-timeout", "rest-shutdown"}),
     ],
 )
 def test_a_feature_brings_its_own(old, new, expected):
     assert patches(NEW, feature=(old, new)) == expected
+
+
+def test_a_patroni_without_a_thread_pool_needs_only_the_idle_timeout():
+    patroni = ("#patroni: 5.0.0", "patroni: 4.0.7")
+    assert patches(NEW, patroni=patroni, major=("postgresql: 18", "postgresql: 17")) == {"rest-idle-timeout"}
 
 
 def test_longer_timers_need_none_without_failsafe_mode():
