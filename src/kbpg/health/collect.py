@@ -24,7 +24,7 @@ from kbpg.health.queries import (
     checked_containers,
     list_step_resources,
 )
-from kbpg.health.slowness import DIAGNOSIS_TIMEOUTS, find_slow_hosts
+from kbpg.health.slowness import DIAGNOSIS_TIMEOUTS, ResponseTimeouts, find_slow_hosts
 from kbpg.health.snapshot import Snapshot
 from kbpg.services.connectivity import ConnectivityFact
 from kbpg.services.serving import effective_context
@@ -60,11 +60,7 @@ def take_snapshot(
     queries = merge_facts(snapshot_queries(context, items), more or {})
     databases = len(context.inventory.other_databases)
     deadline = QUERY_TIMEOUT + SECONDS_PER_DATABASE * databases
-    late = replace(
-        DIAGNOSIS_TIMEOUTS,
-        limit=DIAGNOSIS_TIMEOUTS.limit + LATE_SECONDS_PER_DATABASE * databases,
-        allowance=PROBE_SECONDS if probes else 0.0,
-    )
+    late = replace(late_timeouts(databases), allowance=PROBE_SECONDS if probes else 0.0)
 
     def observe(facts: Facts, settled_hosts: Collection[str]) -> None:
         if observer and settled_hosts and _is_in_effect(context, facts):
@@ -89,6 +85,14 @@ def take_snapshot(
     needed = _probes(context, facts, unreachable, started.seed if started else None)
     facts = started.finish(facts, needed) if started else run_probes(hosts, facts, needed)
     return Snapshot(context, facts, items, unreachable, time.time())
+
+
+def late_timeouts(databases: int) -> ResponseTimeouts:
+    """A query that has timed out is repeated only after the deadline, so the permitted silence grows with that."""
+    return ResponseTimeouts(
+        silence=DIAGNOSIS_TIMEOUTS.silence + SECONDS_PER_DATABASE * databases,
+        limit=DIAGNOSIS_TIMEOUTS.limit + LATE_SECONDS_PER_DATABASE * databases,
+    )
 
 
 def _is_in_effect(context: Context, partial_facts: Facts) -> bool:

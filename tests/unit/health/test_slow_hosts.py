@@ -24,7 +24,7 @@ from kbpg.engine.transport.connect import _log_in_or_retry
 from kbpg.engine.transport.host import Output, Reader
 from kbpg.engine.transport.sql import Login, is_timeout
 from kbpg.health.batch import QUERY_TIMEOUT, _overdue_queries, query_hosts
-from kbpg.health.collect import confirm_connect_timeouts
+from kbpg.health.collect import SECONDS_PER_DATABASE, confirm_connect_timeouts, late_timeouts
 from kbpg.health.finding import Severity
 from kbpg.health.slowness import DIAGNOSIS_TIMEOUTS, Slowness, SlownessFact, find_slow_hosts
 from kbpg.health.status import build_status, status_queries
@@ -110,6 +110,16 @@ def test_a_hung_query_keeps_its_timeout(clock: Clock, timeout: float) -> None:
     assert type(facts.get_error(hung, "db-1")) in (FactTimeout, ConnectTimeout)
     assert slowness(facts) is None
     assert clock.now == pytest.approx(1 + DIAGNOSIS_TIMEOUTS.silence, abs=0.5)
+
+
+@pytest.mark.parametrize(("seconds", "is_hung"), [(8, False), (NEVER, True)])
+def test_a_query_is_repeated_after_another_host_has_read_many_databases(clock, seconds, is_hung):
+    login = Delayed("login", seconds, clock, timeout=5)
+    queries = {"px-1": [login], "db-1": [Delayed("databases", 24, clock)]}
+    hosts = {name: Host(name) for name in queries}
+    deadline = QUERY_TIMEOUT + SECONDS_PER_DATABASE * 200
+    facts = query_hosts(hosts, queries, deadline=deadline, late=late_timeouts(200))
+    assert isinstance(facts.get_error(login, "px-1"), ConnectTimeout) is is_hung
 
 
 def test_a_query_that_hangs_on_a_slow_host_is_still_hung(clock: Clock) -> None:
