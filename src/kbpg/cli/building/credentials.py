@@ -19,9 +19,9 @@ from kbpg.cli.building import credentials_files
 from kbpg.cli.console import Console, Line, Style, print_stderr, print_unmasked, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import WithoutLostHostOption, command_group
-from kbpg.cli.output import StepPrinter, format_skipped_hosts
+from kbpg.cli.output import StepPrinter
 from kbpg.cli.session import Session, read_context
-from kbpg.cli.session_setup import open_cli_session, open_session_with_spinner
+from kbpg.cli.session_setup import open_session_with_spinner
 from kbpg.common.errors import CredentialsError, Exit, KbpgError, Refused, UsageError
 from kbpg.common.secret import MASK, Secret
 from kbpg.credentials import file, rotation, storage
@@ -233,13 +233,12 @@ def _print_file_warnings(found: ParsedCredentialsFile) -> None:
 
 
 def _read_credentials_from_hosts(console: Console, options: Options, context: Context) -> RecoveredSecrets:
-    console.show_spinner("reading the hosts")
-    with open_cli_session(options, console, "credentials recover", READ_LOST_FILES) as session:
+    with open_session_with_spinner(
+        options, console, "credentials recover", READ_LOST_FILES, then="reading the hosts"
+    ) as session:
         runtime = make_cluster_runtime(context, session.hosts, session.controller)
         seen = credential_recovery.read_secrets_from_hosts(runtime)
-        skipped = format_skipped_hosts(session.unreachable)
     console.stop_spinner()
-    console.log(skipped)
     return seen
 
 
